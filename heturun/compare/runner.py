@@ -25,6 +25,7 @@ from heturun.launch.supervisor.program_files import files_digest
 from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.standby.owner import Standby
 from pipeline.core.extra_arguments import TRIAL_PROFILES, USER_ARGS
+from pipeline.core.io.file_status import exists
 from pipeline.core.trials import CHECKPOINT
 from pipeline.core.version import VERSION
 from pipeline.errors import UserError
@@ -99,7 +100,7 @@ def place_trial(trial: Trial, comparison: Comparison, out: Path, *, note: Callab
     program = "" if comparison.target is None else _program_digest(trial, comparison)
     taken = {trial_directory(out, result) for result in comparison.results}
     numbered = (out / TRIALS / f"{number:03}" for number in count(1))
-    directory = next(path for path in numbered if not path.exists() and path not in taken)
+    directory = next(path for path in numbered if not exists(path) and path not in taken)
     folders: dict[str, str] = {}  # the trial's earlier directories, by program digest
     for earlier in comparison.results:
         if earlier.trial == trial and earlier.program:

@@ -33,6 +33,7 @@ from heturun.launch.credentials import hide_secrets, secrets_in
 from pipeline.core.io.atomic_write import atomic_replace
 from pipeline.core.io.encoding import describe_parse_error, to_json
 from pipeline.core.io.file_format import METRICS_FILE, SUMMARY_FORMAT, FormatError, check_format
+from pipeline.core.io.file_status import is_dir, is_file
 from pipeline.core.io.markdown import escape_markdown
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.warnings_file import recorded_error
@@ -83,7 +84,7 @@ def read_run(place: Path, *, warmup: int, threads: bool = False, has_finished: b
     metrics_files = metrics_files or [file for file in files if file.suffix == ".jsonl"]
     events = [event for file in metrics_files for event in _events(_text(file))]
     summary = next((file for file in files if file.name == SUMMARY), None)
-    if place.name == METRICS_FILE and place.with_name(SUMMARY).is_file():
+    if place.name == METRICS_FILE and is_file(place.with_name(SUMMARY)):
         summary = place.with_name(SUMMARY)
     log = _log(place)
     try:
@@ -114,11 +115,11 @@ def read_result(trial: Trial, place: Path, *, warmup: int, threads: bool = False
 
 
 def _files(place: Path) -> list[Path]:
-    return sorted(place.iterdir()) if place.is_dir() else [place]
+    return sorted(place.iterdir()) if is_dir(place) else [place]
 
 
 def _log(place: Path) -> str:
-    return "\n".join(_text(file) for file in _files(place) if file.suffix in LOGS and file.is_file())
+    return "\n".join(_text(file) for file in _files(place) if file.suffix in LOGS and is_file(file))
 
 
 def _is_unfinished(events: Sequence[Mapping[str, Any]], summary: Mapping[str, Any] | None) -> bool:
@@ -170,7 +171,7 @@ def read_comparison(folder: Path) -> Comparison | None:
         UserError: the file is malformed.
     """
     file = folder / RESULTS
-    if not file.is_file():
+    if not is_file(file):
         return None
     try:
         values = parse_json(_text(file))
@@ -185,7 +186,7 @@ def read_comparison(folder: Path) -> Comparison | None:
         ) from None
     for result in comparison.results:
         directory = trial_directory(folder, result)
-        if result.figures.is_unfinished and not result.why and directory.is_dir():
+        if result.figures.is_unfinished and not result.why and is_dir(directory):
             so_far = read_run(directory, warmup=comparison.warmup, threads=comparison.as_threads)
             comparison = comparison.with_result(replace(result, figures=replace(so_far, is_unfinished=True)))
     return comparison
@@ -198,7 +199,7 @@ def trial_directory(out: Path, result: Result) -> Path:
 
 def find_comparisons(directory: Path) -> list[Path]:
     """Return the subdirectories that hold comparisons; empty if `directory` itself holds a comparison."""
-    return [] if (directory / RESULTS).is_file() else sorted(file.parent for file in directory.glob(f"*/{RESULTS}"))
+    return [] if is_file(directory / RESULTS) else sorted(file.parent for file in directory.glob(f"*/{RESULTS}"))
 
 
 def load_standalone_runs(places: Sequence[Path], *, warmup: int = 1) -> Comparison:

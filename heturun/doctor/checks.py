@@ -1,6 +1,6 @@
 """Turn the hosts' reports into one line per check, with a remedy where something is wrong.
 
-ok     python        3.11.4
+ok     python        3.14.8
 note   clocks        w1 is 2.5 s behind; the hosts' traces will be misaligned; sync the clocks with chrony or ntpd
 WRONG  torch         2.14.0 on w0; 2.13.1 on w1; install the same on every host
 

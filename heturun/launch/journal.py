@@ -26,6 +26,7 @@ from typing import NamedTuple
 from heturun.launch.credentials import hide_secrets, secrets_in, without_secrets
 from heturun.launch.journal_file import NAME, JournalFile, is_written_on_this_host
 from pipeline.checkpointing.lock import ENDING
+from pipeline.core.io.file_status import is_dir
 from pipeline.errors import UserError
 
 RECENT_ENTRIES = 20  # entries kept for `heturun top`
@@ -180,7 +181,7 @@ class Journal:
 
     def kept_checkpoint(self, directory: str | Path) -> str | None:
         """Return the last checkpoint of a job that runs in `directory`, unless somebody has removed it."""
-        if self.last_save is None or not Path(directory, self.last_save.text).is_dir():
+        if self.last_save is None or not is_dir(Path(directory, self.last_save.text)):
             return None
         return self.last_save.text
 

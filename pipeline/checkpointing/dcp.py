@@ -59,6 +59,7 @@ from pipeline.cluster.snapshots.frozen import INDEX_SUFFIX, left_out_of
 from pipeline.cluster.snapshots.records import TENSOR_INDEX_SUFFIX, is_tensor_file
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.core.io.atomic_write import FileChecksum, atomic_replace, describe_write_error, file_checksum, write_bytes
+from pipeline.core.io.file_status import is_dir, is_file
 from pipeline.errors import CoordinatorLost, Fenced, PeerLost, TooFewReplicas, UntrustedMessage, UserError, first_line
 from pipeline.models.mapped.memory import is_mapped, trim_heap
 from pipeline.models.origins import BASE, Origin
@@ -192,7 +193,7 @@ def commit(
 
 def latest(directory: str | Path) -> Path:
     """Return the newest complete checkpoint in a directory; raises `UserError` if there is none."""
-    if not Path(directory).is_dir():
+    if not is_dir(Path(directory)):
         raise UserError(f"--resume {directory}: there is no such directory")
     checkpoint = find_latest(directory)
     if checkpoint is None:
@@ -505,7 +506,7 @@ def _begin_together(
 
     def enter(path_on_first: Path) -> str:
         local_path = directory.absolute() / path_on_first.name
-        folder = local_path if local_path.is_dir() else path_on_first
+        folder = local_path if is_dir(local_path) else path_on_first
         _check_shared(folder, ranks)
         on_folder(folder, ranks.rank)
         return str(folder)
@@ -524,7 +525,7 @@ def _begin_together(
 
 
 def _check_shared(directory: Path, ranks: WriterGroup) -> None:
-    if not directory.is_dir():
+    if not is_dir(directory):
         raise UserError(
             f"host {socket.gethostname()} (stage {ranks.rank}) does not see the directory that stage 0 created; "
             "put --checkpoint on a file system that all hosts share"
@@ -570,7 +571,7 @@ def _write_manifest(
     files = {name: FileChecksum(*pair) for part in sums for name, pair in part.items()}
     for name, file_sum in files.items():
         path = folder / name
-        if not path.is_file() or path.stat().st_size != file_sum.size:
+        if not is_file(path) or path.stat().st_size != file_sum.size:
             raise UserError(
                 f"{name} was written by another host and is not visible here; "
                 "put --checkpoint on a file system that all hosts share"

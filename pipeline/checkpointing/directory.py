@@ -30,6 +30,7 @@ from typing import NamedTuple
 
 from pipeline.checkpointing.manifest import HEAD_BYTES, Manifest, ManifestHeader, from_text, head
 from pipeline.core.io.atomic_write import atomic_replace, fsync_directory, write_bytes
+from pipeline.core.io.file_status import exists, is_dir, is_file
 from pipeline.errors import UserError
 
 TRAINER_STATE_DIRECTORY = "heturun"  # subdirectory of a Trainer's checkpoint-N: weights and optimiser state
@@ -107,7 +108,7 @@ def sweep(directory: Path, writer: Writer) -> None:
         for path in folder.iterdir():
             if not is_abandoned(path.name, writer):
                 continue
-            if path.is_dir():
+            if is_dir(path):
                 shutil.rmtree(path, ignore_errors=True)
             else:
                 path.unlink(missing_ok=True)
@@ -187,7 +188,7 @@ def find_replaced(directory: Path, step: int, writer: Writer) -> tuple[Path, Man
 def _replace(old: Path, new: Path, writer: Writer) -> str:
     """Give a published checkpoint the name and the marks of `old`, so that one of the two is complete at any time."""
     for mark in (SPARED, ADVISED):
-        if (old / mark).exists():
+        if exists(old / mark):
             (new / mark).touch()
     is_latest = _read_pointer(new.parent) == new
     remove(old, writer)
@@ -201,7 +202,7 @@ def _replace(old: Path, new: Path, writer: Writer) -> str:
 def find_latest(directory: str | Path) -> Path | None:
     """Return the newest complete checkpoint in a directory, or None; a checkpoint itself is returned as it is."""
     directory = Path(directory)
-    if (directory / VALUES_FILE).is_file():
+    if is_file(directory / VALUES_FILE):
         return directory
     latest = _read_pointer(directory)
     if latest is not None:
@@ -212,12 +213,12 @@ def find_latest(directory: str | Path) -> Path | None:
 
 def checkpoints(directory: Path) -> list[Path]:
     """Return the complete checkpoints in a directory in the order of writing; format 1 checkpoints sort by step."""
-    if not directory.is_dir():
+    if not is_dir(directory):
         return []
     entries = []
     for path in directory.iterdir():
         match = _NAME.fullmatch(path.name)
-        if match and (path / VALUES_FILE).is_file():
+        if match and is_file(path / VALUES_FILE):
             step = int(match[1])
             copy = int(match[2] or 1)
             entries.append((head_of(path).number, step, copy, path))
@@ -243,7 +244,7 @@ def newest_first(directory: Path) -> list[Path]:
         if match:
             step_of[path] = int(match[1])
     numbered = [path for path in reversed(checkpoints(directory)) if head_of(path).number]
-    unnumbered = [path for path in step_of if path not in numbered and path.is_dir()]
+    unnumbered = [path for path in step_of if path not in numbered and is_dir(path)]
     unnumbered.sort(reverse=True)
     possibly_newer = [path for path in unnumbered if not numbered or step_of[path] >= step_of[numbered[0]]]
 
@@ -259,7 +260,7 @@ def set_aside(checkpoint: Path, why: str = "damaged") -> Path:
     name = f"{why}-{checkpoint.name}"
     target = checkpoint.with_name(name)
     copy = 1
-    while target.exists():
+    while exists(target):
         copy += 1
         target = checkpoint.with_name(f"{name}.{copy}")
     return checkpoint.rename(target)
@@ -280,7 +281,7 @@ def run_of(checkpoint: Path) -> str:
 
 
 def is_recovery(checkpoint: Path) -> bool:
-    return (checkpoint / RECOVERY).exists()
+    return exists(checkpoint / RECOVERY)
 
 
 def replica_folder(directory: Path, pipeline: int | str) -> Path:
@@ -371,7 +372,7 @@ def _rename_into_place(folder: Path, directory: Path, step: int) -> str:
     copy = 1
     while True:
         try:
-            if not (directory / name).exists():  # renaming would replace an empty directory
+            if not exists(directory / name):  # renaming would replace an empty directory
                 os.rename(folder, directory / name)
                 return name
         except OSError as error:
@@ -388,7 +389,7 @@ def _read_pointer(directory: Path) -> Path | None:
     except OSError, UnicodeDecodeError:
         return None  # a missing or damaged pointer: the caller lists the directory
     checkpoint = directory / name
-    if _NAME.fullmatch(checkpoint.name) and (checkpoint / VALUES_FILE).is_file():
+    if _NAME.fullmatch(checkpoint.name) and is_file(checkpoint / VALUES_FILE):
         return checkpoint
     return None
 
@@ -435,4 +436,4 @@ def _is_spared(checkpoint: Path) -> bool:
 
 
 def _is_marked(checkpoint: Path) -> bool:
-    return (checkpoint / SPARED).exists() or (checkpoint / ADVISED).exists()
+    return exists(checkpoint / SPARED) or exists(checkpoint / ADVISED)

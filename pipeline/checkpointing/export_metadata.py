@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from pipeline.core.io.atomic_write import atomic_replace
+from pipeline.core.io.file_status import exists
 from pipeline.core.log import get_logger
 from pipeline.models.layered import LayeredModel
 from pipeline.zoo.bert_config import shape_of
@@ -98,7 +99,7 @@ def write_config(config: Mapping[str, Any], weights: Path) -> None:
     existing = _existing_config(weights)
     if existing == config:
         return
-    if path.exists() and not _is_described(weights, existing):
+    if exists(path) and not _is_described(weights, existing):
         path = weights.with_suffix(".config.json")
         logger.info(f"the config of {weights} is written to {path}, since a different config.json exists there")
     with atomic_replace(f"export to {path}", path) as unfinished:

@@ -17,6 +17,7 @@ from pathlib import Path
 from pipeline.checkpointing.directory import ADVISED, checkpoints, find_latest
 from pipeline.checkpointing.disk import Disk
 from pipeline.cluster.world import World
+from pipeline.core.io.file_status import exists, is_dir
 from pipeline.core.log import get_logger
 from pipeline.core.resume_rule import ADVICE, KEPT_FOR_ADVICE, LAST_SAVE, Save
 from pipeline.errors import UserError, first_line
@@ -69,7 +70,7 @@ def keep(checkpoint: Path) -> Path:
     if checkpoint.match("checkpoint-*"):
         return _keep_links(checkpoint)
     (checkpoint / ADVISED).touch()
-    kept = [path for path in checkpoints(checkpoint.parent) if (path / ADVISED).exists()]
+    kept = [path for path in checkpoints(checkpoint.parent) if exists(path / ADVISED)]
     for released in _surplus(kept, but=checkpoint):
         (released / ADVISED).unlink(missing_ok=True)
     return checkpoint
@@ -83,7 +84,7 @@ def _keep_links(checkpoint: Path) -> Path:
         unfinished.rename(copy)
     except OSError:
         shutil.rmtree(unfinished, ignore_errors=True)
-        if not copy.is_dir():  # otherwise another stage has warned too
+        if not is_dir(copy):  # otherwise another stage has warned too
             raise
     kept = sorted(checkpoint.parent.glob(f"{KEPT_PREFIX}checkpoint-*"), key=lambda path: (len(path.name), path.name))
     for released in _surplus(kept, but=copy):

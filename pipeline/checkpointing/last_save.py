@@ -11,6 +11,7 @@ from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY, VALUES_FIL
 from pipeline.cluster.launcher_client import EMERGENCY_SAVE, FIRST_STEP, OWN_LOOP, VALIDATES, LauncherClient
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
+from pipeline.core.io.file_status import is_file
 from pipeline.core.resume_rule import LAST_SAVE, RESTART_VARIABLE, SHARED_DIRECTORY, Save
 from pipeline.errors import UserError
 
@@ -98,7 +99,7 @@ def check_visible(save: Save | None, host: str) -> None:
 def _is_visible(save: Save) -> bool:
     path = Path(save.path)
     try:
-        if (path / VALUES_FILE).is_file() and run_of(path) == save.run:  # a resumed checkpoint may have any name
+        if is_file(path / VALUES_FILE) and run_of(path) == save.run:  # a resumed checkpoint may have any name
             return True
         return save.is_among({entry.name: run_of(entry) for entry in path.parent.iterdir()})
     except OSError:

@@ -20,6 +20,7 @@ from pipeline.checkpointing.directory import (
 from pipeline.checkpointing.manifest import Manifest, NewerFormat, from_text
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.core.io.atomic_write import file_checksum
+from pipeline.core.io.file_status import is_file
 from pipeline.core.options.default import Default
 from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
@@ -120,7 +121,7 @@ def _manifest(checkpoint: Path) -> Manifest | None:
 
 
 def _newest_intact(directory: Path) -> Selection:
-    if (directory / VALUES_FILE).is_file():
+    if is_file(directory / VALUES_FILE):
         return Selection(str(directory))
     damaged: dict[Path, str] = {}
     for checkpoint in newest_first(directory):

@@ -6,11 +6,18 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from types import ModuleType
-from typing import Any
+from typing import Any, Self
 
 from pipeline.core.tested_versions import missing_name
 
 _used: set[Patch] = set()
+
+
+class NonMethod(partial[Any]):
+    """Replaces a built-in function; like that, it does not become a method when a class keeps it."""
+
+    def __get__(self, *_: Any) -> Self:
+        return self
 
 
 @dataclass(frozen=True, eq=False)

@@ -11,6 +11,7 @@ from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
+from pipeline.core.io.file_status import exists, is_file
 from pipeline.core.io.formatting import plural
 from pipeline.core.log import get_logger
 from pipeline.export.adapter_files import ADAPTER_CONFIG, DIFFUSERS_LORA_FILE
@@ -50,23 +51,23 @@ def replace_export(source: Path, target: Path, *, init: str | None = None) -> No
     """
     adapter_config = source / ADAPTER_CONFIG
     named_base = _read_json(adapter_config).get("base_model_name_or_path")
-    is_base = adapter_config.exists() and (is_same_path(named_base, target) or is_same_path(init, target))
+    is_base = exists(adapter_config) and (is_same_path(named_base, target) or is_same_path(init, target))
     if any(source.rglob(DIFFUSERS_LORA_FILE)):  # such a LoRA names no base, and no loader mistakes a model for it
         is_base = True
     old_files = _adapter_files(target)
     if not is_base:
         old_files |= _model_files(target)
-    both_have_tokenizer = (source / "tokenizer_config.json").exists() and (target / "tokenizer_config.json").exists()
+    both_have_tokenizer = exists(source / "tokenizer_config.json") and exists(target / "tokenizer_config.json")
     if both_have_tokenizer and not is_base:
         old_files |= _matching(target, _TOKENIZER_FILES)
-    new_files = {file.relative_to(source) for file in source.rglob("*") if file.is_file()}
-    if (target / _CARD).exists() and Path(_CARD) not in old_files:
+    new_files = {file.relative_to(source) for file in source.rglob("*") if is_file(file)}
+    if exists(target / _CARD) and Path(_CARD) not in old_files:
         new_files.discard(Path(_CARD))  # the user's own model card stays
     leftovers = old_files - new_files
     copied: set[Path] = set()  # files that the export replaces, and of which a copy is set aside
     if any(name.suffix in _TENSOR_SUFFIXES for name in leftovers):  # those weights need their config and tokenizer
         copied = {name for name in old_files & new_files if name.suffix not in _TENSOR_SUFFIXES}
-    if Path(_CONFIG) in new_files and (target / _CONFIG).exists() and not _is_model_config(target / _CONFIG):
+    if Path(_CONFIG) in new_files and exists(target / _CONFIG) and not _is_model_config(target / _CONFIG):
         copied.add(Path(_CONFIG))
 
     previous = _unused_subdirectory(target)
@@ -94,7 +95,7 @@ def make_directory_of(file: Path) -> None:
 
 def _unused_subdirectory(directory: Path, prefix: str = "") -> Path:
     paths = (directory / f"{prefix}previous-{number}" for number in count(1))
-    return next(path for path in paths if not path.exists())
+    return next(path for path in paths if not exists(path))
 
 
 def _report_set_aside(names: Collection[Path], previous: Path) -> None:
@@ -108,7 +109,7 @@ def _report_set_aside(names: Collection[Path], previous: Path) -> None:
 def processing_files(directory: Path) -> set[Path]:
     """Return the names of the files of a tokenizer or processor in a directory."""
     in_folders = [*directory.glob("additional_chat_templates/*"), *directory.glob("*_tokenizer/*")]
-    names = {path.relative_to(directory) for path in in_folders if path.is_file()}
+    names = {path.relative_to(directory) for path in in_folders if is_file(path)}
     return names | _matching(directory, _PROCESSING_FILES)
 
 
@@ -128,7 +129,7 @@ def _adapter_files(directory: Path) -> set[Path]:
 
 
 def _matching(directory: Path, pattern: re.Pattern[str]) -> set[Path]:
-    return {Path(file.name) for file in directory.iterdir() if pattern.fullmatch(file.name) and file.is_file()}
+    return {Path(file.name) for file in directory.iterdir() if pattern.fullmatch(file.name) and is_file(file)}
 
 
 def _is_model_config(path: Path) -> bool:

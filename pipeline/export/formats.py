@@ -29,6 +29,7 @@ from pipeline.checkpointing.export_metadata import METADATA, transformers_config
 from pipeline.checkpointing.safetensors_writer import save_tensors
 from pipeline.core import patches
 from pipeline.core.io.atomic_write import atomic_replace, describe_write_error, fsync_directory
+from pipeline.core.io.file_status import exists, is_dir, is_file
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError, type_and_message
 from pipeline.export.adapter_files import (
@@ -85,16 +86,16 @@ def export_model(
     trained = with_tensors(source, _twins(source, weights))
     put_missing_state(trained, weights)
     trained.register_state_dict_post_hook(_pack_extra_state)  # type: ignore[no-untyped-call]
-    is_file = not hasattr(trained, "save_pretrained") or target.suffix == ".safetensors"
+    is_one_file = not hasattr(trained, "save_pretrained") or target.suffix == ".safetensors"
     unchecked_ids = {id(layer.weight) for _, layer in quantised_layers(trained)}  # packed bits may look like NaN
-    is_adapter = not is_file and exports_adapters_alone(source)
-    is_plain_directory = not (is_file or is_adapter or hasattr(source, "hf_quantizer"))
+    is_adapter = not is_one_file and exports_adapters_alone(source)
+    is_plain_directory = not (is_one_file or is_adapter or hasattr(source, "hf_quantizer"))
     if is_plain_directory:  # the exported config declares no quantisation
         trained = with_tensors(trained, dequantised)
     if is_adapter:  # an adapter does not need the base model's weights
         unchecked_ids |= {id(weight) for weight in trained.parameters() if not weight.requires_grad}
     _finite({name: weight for name, weight in trained.named_parameters() if id(weight) not in unchecked_ids})
-    if is_file:
+    if is_one_file:
         return _write_state(trained.state_dict(), target, processing_class)
     if processing_class is None:
         report_no_processing_class(source, target)
@@ -244,7 +245,7 @@ def _finite(weights: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
 
 
 def _write_state(state: Mapping[str, Tensor], target: Path, processing_class: Any) -> Path:
-    if target.is_dir():
+    if is_dir(target):
         write_directory(lambda directory: write_file(state, directory / WEIGHTS_FILE), target, None, processing_class)
         return target / WEIGHTS_FILE
     if processing_class not in (None, False):
@@ -270,9 +271,9 @@ def write_directory(
     save: Callable[[Path], object], target: Path, init: str | None = None, processing_class: Any = None
 ) -> Path:
     """Save into a temporary directory and rename it. Files of the same names are replaced, and no others."""
-    if target.exists() and not target.is_dir() and not is_exported_file(target):
+    if exists(target) and not is_dir(target) and not is_exported_file(target):
         raise UserError(f"export to {target}: that is a file, and this model is saved as a directory; use another path")
-    parent = target if target.is_dir() else target.parent
+    parent = target if is_dir(target) else target.parent
     unfinished = parent / f".{target.name}.tmp-{secrets.token_hex(8)}"
     try:
         unfinished.mkdir(parents=True)
@@ -283,9 +284,9 @@ def write_directory(
         for file in filter(Path.is_file, unfinished.rglob("*")):
             with open(file, "rb") as opened:
                 os.fsync(opened.fileno())
-        if target.is_file():
+        if is_file(target):
             make_directory_of(target)
-        if target.is_dir():
+        if is_dir(target):
             replace_export(unfinished, target, init=init)
         else:
             target.unlink(missing_ok=True)  # a broken link
@@ -302,7 +303,7 @@ def _follow_umask(directory: Path) -> None:
     """Give the weight files in a new directory the umask's permissions; safetensors 0.8 lets only the owner read."""
     usual_mode = directory.stat().st_mode & 0o666
     for file in directory.rglob("*.safetensors"):
-        if file.is_file() and not file.is_symlink():
+        if is_file(file) and not file.is_symlink():
             with suppress(OSError):  # some file systems have no permissions
                 file.chmod(usual_mode)
 

@@ -23,6 +23,7 @@ from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY, check_can_
 from pipeline.checkpointing.last_save import check_visible, last_save_before_start, report_save
 from pipeline.core import patches
 from pipeline.core.attempt import current_attempt
+from pipeline.core.io.file_status import exists, is_dir
 from pipeline.core.log import get_logger
 from pipeline.core.resume_rule import Save
 from pipeline.errors import UserError
@@ -230,7 +231,7 @@ class Checkpoints:
 
     def load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         trainer = self._trainer
-        if checkpoint is not None and Path(checkpoint, TRAINER_STATE_DIRECTORY).is_dir():
+        if checkpoint is not None and is_dir(Path(checkpoint, TRAINER_STATE_DIRECTORY)):
             self._jobs.running.load(Path(checkpoint, TRAINER_STATE_DIRECTORY))
             if self._snapshots is not None and checkpoint == self._snapshots.resumed:
                 self._snapshots.restore_scheduler(trainer.lr_scheduler)
@@ -247,7 +248,7 @@ class Checkpoints:
                 self._relocate_best_checkpoint()
             if self.has_ended:  # no step will start the job, but the script still uses its stages
                 self._jobs.ensure_started()
-        elif self._jobs.running.is_split and checkpoint is not None and Path(checkpoint, OPTIMIZER_NAME).exists():
+        elif self._jobs.running.is_split and checkpoint is not None and exists(Path(checkpoint, OPTIMIZER_NAME)):
             raise UserError(
                 f"{checkpoint} was written by transformers' stock Trainer, so it must be loaded before the model is "
                 "split into stages; evaluation and training both split the model, so resume from the checkpoint first"
@@ -261,7 +262,7 @@ class Checkpoints:
         """Point the best checkpoint's path, perhaps another host's, to this host; clear a path to anything else."""
         trainer = self._trainer
         name = f"checkpoint-{trainer.state.best_global_step}"
-        if re.fullmatch(r"checkpoint-\d+", name) and Path(trainer.args.output_dir, name).is_dir():
+        if re.fullmatch(r"checkpoint-\d+", name) and is_dir(Path(trainer.args.output_dir, name)):
             trainer.state.best_model_checkpoint = str(Path(trainer.args.output_dir, name))
         elif not re.fullmatch(r"checkpoint-\d+", Path(trainer.state.best_model_checkpoint or "").name):
             trainer.state.best_model_checkpoint = None
@@ -279,7 +280,7 @@ class Checkpoints:
 
     def _load_weights(self, checkpoint: str) -> None:
         path = Path(checkpoint)
-        if learns_prompts(self._trainer.model) and (path / TRAINER_STATE_DIRECTORY).is_dir():
+        if learns_prompts(self._trainer.model) and is_dir(path / TRAINER_STATE_DIRECTORY):
             path /= TRAINER_STATE_DIRECTORY
         self._jobs.running.load_weights(path)
 

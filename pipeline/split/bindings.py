@@ -22,6 +22,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules import module as torch_module
 
+from pipeline.core.patching import NonMethod
 from pipeline.core.program_code import is_loose_file
 from pipeline.models.nested import SCALARS
 from pipeline.models.python_state import Variable, contents_of, is_ours, names_in
@@ -105,7 +106,7 @@ def address_of(variable: Variable) -> Address | None:
         return None
     function = value.__func__ if type(value) is staticmethod else value
     function = function_of(function) or function
-    if type(function) is partial:
+    if type(function) in (partial, NonMethod):
         function = function.func
     home = function.__globals__.get("__name__") if type(function) is FunctionType else type(function).__module__
     return None if is_ours(home) else address
@@ -170,7 +171,7 @@ class ForwardSearch(CodeSearch):
     @override
     def _read_global(self, namespace: dict[str, Any], name: str, names: Names, is_users: bool) -> None:
         is_of_torch = str(namespace.get("__name__")).partition(".")[0] == "torch"
-        if not is_of_torch or type(namespace[name]) in (FunctionType, BuiltinFunctionType, partial):
+        if not is_of_torch or type(namespace[name]) in (FunctionType, BuiltinFunctionType, partial, NonMethod):
             self._bind(namespace, name)
         super()._read_global(namespace, name, names, not is_of_torch)
 
@@ -182,7 +183,7 @@ class ForwardSearch(CodeSearch):
             self._run(value.__func__, path, value.__self__)
             if isinstance(value.__self__, type):  # the `apply` of an autograd.Function
                 self._open(path, value.__self__, names)
-        elif type(value) is partial:
+        elif type(value) in (partial, NonMethod):
             for part in (value.func, *value.args, *value.keywords.values()):
                 self._open(path, part, names)
         elif issubclass(type(value), type):
@@ -253,7 +254,7 @@ def _parts(value: Any, names: Collection[str]) -> list[Any]:
         return [function_of(value)]
     if kind is MethodType:
         return [value.__func__, value.__self__]
-    if kind is partial:
+    if kind in (partial, NonMethod):
         return [value.func, value.args, value.keywords]
     if kind is ContextVar:
         return [value.get(None)]

@@ -16,6 +16,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.autograd import Function
 
+from pipeline.core.patching import NonMethod
 from pipeline.core.program_code import is_users_file
 from pipeline.models.nested import SCALARS
 from pipeline.models.python_state import Variable, contents_of, is_ours, names_in
@@ -184,8 +185,8 @@ def is_plain_data(value: Any, max_items: int, depth: int = 4) -> bool:
 
 def without_our_wrappers(value: Any) -> Any:
     """Return the function that heturun or torch.compile has wrapped, and any other value as it is."""
-    while type(value) in (FunctionType, partial) and "__wrapped__" in vars(value):
-        function = value.func if type(value) is partial else value
+    while type(value) in (FunctionType, partial, NonMethod) and "__wrapped__" in vars(value):
+        function = value if type(value) is FunctionType else value.func
         home = getattr(function, "__globals__", {}).get("__name__")
         if not is_ours(home) and home != "torch._dynamo.eval_frame":
             break

@@ -14,11 +14,12 @@ import threading
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial, wraps
+from functools import wraps
 from typing import Any
 from weakref import WeakSet
 
 from pipeline.core import patches
+from pipeline.core.patching import NonMethod
 from pipeline.core.program_code import is_users_file
 from pipeline.core.system_calls import memfd_create
 
@@ -108,8 +109,7 @@ def _gated(stock: Callable[..., Any], when_muted: Callable[..., Any], *, is_meth
             return when_muted(stock, *args, **kwargs)
         return stock(*args, **kwargs)
 
-    # Like a built-in function, a partial does not become a method when a class keeps it.
-    return gated if is_method else wraps(stock)(partial(gated))
+    return gated if is_method else wraps(stock)(NonMethod(gated))
 
 
 def _write_through(file: io.TextIOWrapper, is_on: bool) -> None:

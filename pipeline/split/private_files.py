@@ -20,6 +20,7 @@ from typing import Any
 
 from pipeline.core import patches
 from pipeline.core.import_hooks import when_imported
+from pipeline.core.patching import NonMethod
 
 _CACHES = ("~/.triton", "~/.nv")
 _IN_CACHE_HOME = ("heturun", "huggingface", "modelscope", "torch", "torch_extensions", "flashinfer")
@@ -190,16 +191,31 @@ def _list(overlay: _Overlay, stock: Any, real: str) -> list[str]:
     return [entry.name for entry in overlay.entries(real)]
 
 
+class _Entry:
+    """An `os.DirEntry` whose path begins with the directory as the program has named it; pathlib relies on that."""
+
+    def __init__(self, entry: os.DirEntry[str], given: Any) -> None:
+        self._entry = entry
+        self.name = os.fsencode(entry.name) if isinstance(given, bytes) else entry.name
+        self.path = os.path.join(given, self.name)
+
+    def __fspath__(self) -> Any:
+        return self.path
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._entry, name)
+
+
 class _Entries:
     """The result of `os.scandir`."""
 
-    def __init__(self, overlay: _Overlay, stock: Any, real: str) -> None:
-        self._entries = iter(overlay.entries(real))
+    def __init__(self, overlay: _Overlay, real: str, given: Any) -> None:
+        self._entries = iter([_Entry(entry, given) for entry in overlay.entries(real)])
 
     def __iter__(self) -> _Entries:
         return self
 
-    def __next__(self) -> os.DirEntry[str]:
+    def __next__(self) -> _Entry:
         return next(self._entries)
 
     def close(self, *_: Any) -> None:
@@ -240,6 +256,8 @@ def _redirect(
                 follows = follows_link and kwargs.get("follow_symlinks", True)
                 real = overlay.locate(args[position], kwargs.get("dir_fd"), follows_link=follows)
             if real is not None and args[position] != ":memory:":
+                if overlay is not None and action is _Entries:
+                    return _Entries(overlay, real, os.fspath(args[position]))
                 result = action(overlay, partial(stock, *args[:position]), real, *args[position + 1 :], **kwargs)
                 if result is not NotImplemented:
                     return result
@@ -251,8 +269,7 @@ def _redirect(
 
 def _replace(owner: Any, name: str, function: Callable[..., Any]) -> None:
     stock = patches.PRIVATE_FILES.original(owner, name)
-    # Like a built-in function, a partial does not become a method when a class keeps it.
-    patches.PRIVATE_FILES.set(owner, **{name: wraps(stock)(partial(function, stock))})
+    patches.PRIVATE_FILES.set(owner, **{name: wraps(stock)(NonMethod(function, stock))})
 
 
 def _rename(stock: Any, /, src: Any, dst: Any, **directories: Any) -> None:
@@ -283,10 +300,10 @@ def _link(stock: Any, /, src: Any, dst: Any, **options: Any) -> None:
 
 def _make_scratch_directory(stock: Any, /, suffix: Any = None, prefix: Any = None, dir: Any = None) -> Any:
     """Make a directory without redirection: its name is new, and a compiler must find sources there (Triton's)."""
-    if dir is not None:
+    if dir is not None and prefix != "pymp-":  # multiprocessing binds its sockets there
         return stock(suffix, prefix, dir)
     with _overlay_at_work() as overlay:
-        directory = stock(suffix, prefix)
+        directory = stock(suffix, prefix, dir)
         if overlay is not None:
             overlay.shared.append(os.path.realpath(os.fsdecode(directory)))
     return directory

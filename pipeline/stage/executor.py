@@ -209,7 +209,7 @@ class Executor:
     def _run(self, program: Program, handlers: Handlers) -> None:
         record = self.hooks.record
         updated = self.hooks.updated
-        update = Op.UPDATE  # an enum lookup is slow in older versions of Python
+        update = Op.UPDATE
         begin = self.flight_recorder.started.append
         slow_s = self._slow_passes.slow_s
         # Under NCCL, reading ahead may wait for a batch index that the first stage sends only after an exchange.

@@ -163,7 +163,8 @@ def _mounts_of_programs(scratch: Path) -> list[str]:
     set_aside = []
     closed = set()
     put_back = []
-    needed = sorted({ROOT, Path(sys.prefix).resolve(), Path(sys.base_prefix).resolve()})
+    python = Path(sys.base_prefix)  # the environment links to this path, which may itself be a link
+    needed = sorted({ROOT, Path(sys.prefix).resolve(), python, python.resolve()})
     for number, path in enumerate(needed):
         closed_parents = [parent for parent in path.parents if not parent.stat().st_mode & stat.S_IXOTH]
         if not closed_parents:

@@ -129,7 +129,7 @@ def test_only_loader_processes_read_samples(kind, layout):
     assert not noted("in training process")
     assert_close(trainer.model.state_dict(), plain_loop(epochs=2)[0])
     assert predicted.label_ids[:, 0].tolist() == [row(index)["labels"][0] for index in range(SAMPLES)]
-    assert not [line for line in lines if "warning" in line or READS_ALL in line]
+    assert not [line for line in lines if "warning" in line or READS_ALL in line], lines
 
 
 @scenario("2x2")

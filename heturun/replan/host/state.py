@@ -41,6 +41,7 @@ from heturun.replan.host.stored_job import (
 from pipeline.cluster.snapshots.plan import TRANSIENT, SnapshotId
 from pipeline.cluster.snapshots.store import WAS_SAFE, SnapshotStore
 from pipeline.core.io.atomic_write import describe_write_error
+from pipeline.core.io.file_status import exists
 from pipeline.core.io.tmp_cleaners import spared_by_cleaners
 from pipeline.errors import UserError
 
@@ -233,7 +234,7 @@ class StateDirectory:
     def _write(self, job: StoredJob) -> None:
         try:
             write_record(self.path / JOB_FILE, job, self._digest)
-            if not (self.path / KEY_FILE).exists():
+            if not exists(self.path / KEY_FILE):
                 write_key(self.path / KEY_FILE, self._key)
         except UserError as error:
             if not self._write_has_failed:

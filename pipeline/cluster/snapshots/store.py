@@ -37,6 +37,7 @@ from pipeline.cluster.snapshots.records import (
 from pipeline.cluster.snapshots.transfer_meter import TransferMeter
 from pipeline.core.extra_arguments import HOST_DIRECTORY
 from pipeline.core.io.atomic_write import FileChecksum, describe_write_error, file_checksum, fsync_directory
+from pipeline.core.io.file_status import exists
 from pipeline.core.io.formatting import human_bytes
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.startup import report_progress
@@ -184,7 +185,7 @@ class SnapshotStore:
         (self.directory / name).touch()
 
     def is_marked(self, name: str) -> bool:
-        return (self.directory / name).exists()
+        return exists(self.directory / name)
 
     # --- frozen weights
 

@@ -30,6 +30,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from pipeline.core.io.file_status import exists
 from pipeline.core.io.formatting import plural
 from pipeline.datasets.base import BatchSamples, Options, Split, Splits, required_data_dir
 from pipeline.datasets.nlp.shard_writer import UNFINISHED
@@ -57,7 +58,7 @@ def load(options: Options) -> Splits:
     """Load the `*.hdf5` shards of a directory; those with `_test_` in their names are the validation set."""
     remedy = "pass --data DIR, a directory of *.hdf5 shards written by heturun prepare-wiki"
     directory = options.inventory.resolve(required_data_dir(options.data_dir, what="wiki", remedy=remedy))
-    if (directory / UNFINISHED).exists():
+    if exists(directory / UNFINISHED):
         raise UserError(
             f"wiki: heturun prepare-wiki has not finished writing {directory}; wait for it, or run the same command "
             "again to resume"

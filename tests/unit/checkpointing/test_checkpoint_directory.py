@@ -1,5 +1,7 @@
 """Checkpoint directories: ownership of temporary files, the `latest` pointer, and rotation per run."""
 
+import errno
+import os
 from pathlib import Path
 
 import pytest
@@ -20,6 +22,20 @@ def save(directory: Path, step: int, writer: Writer, *, keep: int = 3, **more: o
 
 def names(directory: Path) -> list[str]:
     return sorted(path.name for path in directory.iterdir())
+
+
+def test_a_checkpoint_that_cannot_be_examined_does_not_count_as_absent(tmp_path, monkeypatch):
+    save(tmp_path / "ck", 5, MINE)
+    stat = os.stat
+
+    def failing_stat(path, **options):
+        if Path(path).name == "checkpoint.json":
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return stat(path, **options)
+
+    monkeypatch.setattr(os, "stat", failing_stat)
+    with pytest.raises(OSError, match="Input/output error"):
+        find_latest(tmp_path / "ck")
 
 
 @pytest.mark.parametrize(

@@ -72,6 +72,37 @@ def test_a_repeated_start_sees_its_own_files_and_leaves_the_programs(tmp_path, m
         assert contents(folder) == before
 
 
+def test_a_repeated_start_lists_files_by_the_programs_paths_and_may_keep_open_in_a_class(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+    Path("data/a.txt").write_text("the program")
+
+    @writing_privately()
+    def list_and_read():
+        Path("data/b.txt").write_text("a stage")
+        expected = [Path("data/a.txt"), Path("data/b.txt")]
+        assert sorted(Path("data").iterdir()) == sorted(Path().glob("*/*.txt")) == expected
+
+        class Reader:
+            opener = open
+
+        with Reader().opener("data/b.txt") as file:
+            assert file.read() == "a stage"
+
+    run_in_fork(list_and_read)
+
+
+def test_a_repeated_start_can_start_a_process_by_the_default_method():
+    @writing_privately()
+    def start():
+        process = multiprocessing.Process(target=os.getpid)
+        process.start()
+        process.join(120)
+        assert process.exitcode == 0
+
+    run_in_fork(start)
+
+
 def test_a_compiler_finds_the_sources_in_a_scratch_directory():
     @writing_privately()
     def build():
