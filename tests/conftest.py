@@ -1,12 +1,14 @@
 """Shared test setup: one thread per process, seeded generators, and the real data sets."""
 
 import gc
+import multiprocessing
 import os
 import random
 import signal
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import hypothesis
@@ -106,6 +108,14 @@ def forget_the_job() -> Iterator[None]:
             board.values = None
             board.latest = ""
             board.reach = lambda: None
+
+
+@pytest.fixture
+def set_start_method() -> Iterator[Callable[[str], None]]:
+    """Choose multiprocessing's start method for one test, as a script does."""
+    before = multiprocessing.get_start_method(allow_none=True)
+    yield partial(multiprocessing.set_start_method, force=True)
+    multiprocessing.set_start_method(before, force=True)
 
 
 def pytest_runtest_setup() -> None:

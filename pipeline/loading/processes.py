@@ -292,7 +292,7 @@ class _Process:
                 self._process.start()
             except (pickle.PicklingError, AttributeError, TypeError) as error:
                 raise UserError(
-                    f"multiprocessing_context={method!r} has to pickle the data set, the collate function and "
+                    f"the start method {method!r} has to pickle the data set, the collate function and "
                     f"worker_init_fn, but pickling failed ({first_line(error)}); define them at the top level of a "
                     "module, and open files lazily, on the first read"
                 ) from error

@@ -1,7 +1,6 @@
 """One pipeline's reading of a Trainer's stream: what it keeps of raw samples, and how its portion changes."""
 
 import io
-import multiprocessing
 import os
 import random
 from contextlib import closing
@@ -175,13 +174,9 @@ def test_whole_batches_follow_from_a_pass_that_begins_with_the_trained_samples(t
 
 
 @pytest.mark.parametrize(("given", "expected"), [(None, "spawn"), ("fork", "fork")])
-def test_the_side_process_starts_as_the_loaders_own_do(given, expected):
-    before = multiprocessing.get_start_method(allow_none=True)
-    multiprocessing.set_start_method("spawn", force=True)
-    try:
-        options = options_of_loader(arguments(), DataLoader([0], num_workers=1, multiprocessing_context=given))
-    finally:
-        multiprocessing.set_start_method(before, force=True)
+def test_the_side_process_starts_as_the_loaders_own_do(given, expected, set_start_method):
+    set_start_method("spawn")
+    options = options_of_loader(arguments(), DataLoader([0], num_workers=1, multiprocessing_context=given))
     assert options.context.get_start_method() == expected
 
 

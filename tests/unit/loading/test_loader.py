@@ -447,17 +447,13 @@ def test_last_microbatch_of_one_sample_is_dropped_if_the_model_needs_two(
 
 
 @pytest.mark.integration
-def test_workers_read_an_unpicklable_dataset_even_if_the_default_start_method_is_spawn() -> None:
+def test_workers_read_an_unpicklable_dataset_even_if_the_default_start_method_is_spawn(set_start_method) -> None:
     class Local(Numbers):
         pass
 
     sampler = TrainSampler(size=8, batch_size=4)
-    before = multiprocessing.get_start_method(allow_none=True)
-    multiprocessing.set_start_method("spawn", force=True)
-    try:
-        received = list(MicrobatchFeed(Local(8), sampler, start_microbatch=0, stop_microbatch=2, workers=1))
-    finally:
-        multiprocessing.set_start_method(before, force=True)
+    set_start_method("spawn")
+    received = list(MicrobatchFeed(Local(8), sampler, start_microbatch=0, stop_microbatch=2, workers=1))
     assert [keys_in(tensors) for _, tensors in received] == [sampler.keys(0), sampler.keys(1)]
 
 

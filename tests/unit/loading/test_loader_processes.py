@@ -419,7 +419,7 @@ def test_a_multiprocessing_context_starts_the_processes(train, context, monkeypa
 
 def test_data_that_a_context_cannot_pickle_are_refused():
     loader = DataLoader(Numbers(), BATCH, num_workers=1, multiprocessing_context="spawn", collate_fn=lambda rows: rows)
-    with pytest.raises(UserError, match=r"multiprocessing_context='spawn' has to pickle .* top level"):
+    with pytest.raises(UserError, match=r"the start method 'spawn' has to pickle .* top level"):
         fitted(loader)
 
 

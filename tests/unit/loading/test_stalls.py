@@ -1,6 +1,5 @@
 """What becomes of a loader process that sends nothing, and which start method a fork leaves unheeded."""
 
-import multiprocessing
 import os
 import socket
 import threading
@@ -122,15 +121,11 @@ def test_a_timeout_without_a_lock_shows_the_stack_and_does_not_name_spawn():
     assert "in read_silent_pipe" in str(raised.value) and "spawn" not in str(raised.value)
 
 
-def test_forks_say_once_that_the_program_has_another_start_method():
+def test_forks_say_once_that_the_program_has_another_start_method(set_start_method):
     processes._warn_once_of_ignored_start_method.cache_clear()
-    before = multiprocessing.get_start_method(allow_none=True)
-    multiprocessing.set_start_method("spawn", force=True)
-    try:
-        with logged_lines() as lines:
-            for _ in range(2):
-                with loaders(lambda: None, options=LoaderOptions(dataset=[0])) as started:
-                    results(started, 1)
-    finally:
-        multiprocessing.set_start_method(before, force=True)
+    set_start_method("spawn")
+    with logged_lines() as lines:
+        for _ in range(2):
+            with loaders(lambda: None, options=LoaderOptions(dataset=[0])) as started:
+                results(started, 1)
     assert sum("multiprocessing_context='spawn'" in line for line in lines) == 1

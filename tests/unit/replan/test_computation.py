@@ -223,7 +223,9 @@ def test_a_trainer_s_collator_is_compared_and_its_stream_is_not_consumed(identit
 @pytest.mark.integration
 @thorough(except_cases=["arguments"])
 @pytest.mark.parametrize("asked_by", ["arguments", "own loader"])
-def test_a_trainer_with_loader_processes_reads_the_same_identity_in_one_of_them(identity, asked_by):
+def test_a_trainer_with_loader_processes_reads_the_same_identity_in_one_of_them(identity, asked_by, set_start_method):
+    set_start_method("fork")  # local classes cannot be pickled
+
     class Masked(torch.utils.data.Dataset):
         def __len__(self):
             return len(ROWS)
