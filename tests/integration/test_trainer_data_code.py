@@ -64,6 +64,11 @@ def count_on_main_rank(text, lines):
     return count
 
 
+def forked(workers):
+    """Return the arguments for loader processes that need not pickle their data set."""
+    return {"dataloader_num_workers": workers, "dataloader_multiprocessing_context": "fork" if workers else None}
+
+
 def plain_loss(data):
     """Return Trainer's `eval_loss` of the untrained model, in batches of 2."""
     with torch.no_grad():
@@ -454,7 +459,7 @@ def test_all_pipelines_evaluate_the_rest_of_a_stream_that_they_cannot_divide(cau
         indices += range(5)
     extra = (lambda: (letter for letter in "text")) if cause == "not picklable" else None
     kind = Counting if cause == "side effect" else heturun.Trainer
-    loss, labels, lines = evaluated("2x2", Raw(indices, extra), kind=kind, dataloader_num_workers=workers)
+    loss, labels, lines = evaluated("2x2", Raw(indices, extra), kind=kind, **forked(workers))
     assert_evaluated_like_one_process(loss, labels)
     assert count_on_main_rank(EVALUATES_ALL, lines) == (rank() == 0)
 
@@ -479,7 +484,7 @@ def test_a_streams_collator_draws_numbers_of_its_own_and_the_same_after_a_resume
         return trainer.model.state_dict()
 
     arguments = {"num_train_epochs": 2, "save_strategy": "steps", "save_steps": 7}
-    arguments |= {"dataloader_num_workers": workers, "dataloader_persistent_workers": bool(workers)}
+    arguments |= {**forked(workers), "dataloader_persistent_workers": bool(workers)}
     with in_layout("2x2"):
         uninterrupted = train(None)
         numbers = [number for size, number in noted("draws") if size == 4]
@@ -511,7 +516,7 @@ def test_what_the_collator_drops_from_a_streams_samples_does_not_matter(extra):
         "large": lambda: torch.zeros(10, 10_000)[3],
         "not picklable": lambda: (letter for letter in "text"),
     }
-    trainer, lines = trained("1x4", Raw(extra=extras[extra]), collator=decode, max_steps=6, dataloader_num_workers=1)
+    trainer, lines = trained("1x4", Raw(extra=extras[extra]), collator=decode, max_steps=6, **forked(1))
     assert_close(trainer.model.state_dict(), plain_loop()[0])
     assert not [line for line in lines if "warning" in line or READS_ALL in line]
 
