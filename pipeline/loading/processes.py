@@ -50,6 +50,7 @@ MAX_REPLACEMENTS = 3  # most replacements of one process within the window below
 REPLACEMENT_WINDOW_S = 3600.0
 POLL_S = 0.25  # time between two checks that the other end of a pipe is alive
 LONG_WAIT_S = 30.0  # after waiting this long for a micro-batch, a warning shows its process's stack
+_PRELOADED = (__name__, "pipeline.hf_trainer.trainer")
 EXIT_S = 2.0  # time for the processes to finish their reads and exit
 SAMPLES_ON_GPU = (
     "the samples are on a GPU, which loader processes cannot use; use --workers 0, or keep the samples on the CPU"
@@ -276,6 +277,8 @@ class _Process:
         # Classes from a plugin file cannot be pickled for forkserver, which is Python's default, or for spawn.
         context = role.options.context or multiprocessing.get_context("fork")
         method = context.get_start_method()
+        if method == "forkserver":  # otherwise each loader process of each epoch would spend seconds on these imports
+            context.set_forkserver_preload(["__main__", *(name for name in _PRELOADED if name in sys.modules)])
         own_pipe, childs_pipe = context.Pipe()
         self._pipe: Connection = own_pipe
         stack_pipe, childs_stack_pipe = context.Pipe(duplex=False)

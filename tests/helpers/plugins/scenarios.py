@@ -16,7 +16,6 @@ As a script, this file is one rank of that job.
 """
 
 import importlib
-import multiprocessing
 import os
 import pickle
 import subprocess
@@ -155,8 +154,6 @@ def run_rank() -> None:
     rank = os.environ["RANK"]
     num_ranks = int(os.environ["WORLD_SIZE"])
     sys.path[:], calls = pickle.loads((directory / "calls.pickle").read_bytes())
-    # A script's loader processes inherit its imports from multiprocessing's server, but this one imports too late.
-    multiprocessing.set_forkserver_preload(["__main__", "heturun", "torch._dynamo", "transformers.trainer"])
     for index, call in enumerate(calls):
         print(f"scenario {call.function} {call.parameters}", flush=True)
         os.chdir(directory / str(index))
