@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from types import ModuleType
-from typing import Any, Self
+from typing import Any, Self, override
 
 from pipeline.core.tested_versions import missing_name
 
@@ -16,6 +16,7 @@ _used: set[Patch] = set()
 class NonMethod(partial[Any]):
     """Replaces a built-in function; like that, it does not become a method when a class keeps it."""
 
+    @override
     def __get__(self, *_: Any) -> Self:
         return self
 

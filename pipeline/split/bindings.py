@@ -106,7 +106,7 @@ def address_of(variable: Variable) -> Address | None:
         return None
     function = value.__func__ if type(value) is staticmethod else value
     function = function_of(function) or function
-    if type(function) in (partial, NonMethod):
+    if type(function) is partial or type(function) is NonMethod:
         function = function.func
     home = function.__globals__.get("__name__") if type(function) is FunctionType else type(function).__module__
     return None if is_ours(home) else address

@@ -148,7 +148,7 @@ def test_resume_can_change_the_schedule_and_stages_per_worker(tmp_path: Path) ->
     heturun(tmp_path / "whole", "local_1x1", launcher="local", checkpoint=str(tmp_path / "whole_kept"), **options)
     options |= {"checkpoint": str(tmp_path / "kept"), "resume": ""}
     heturun(tmp_path / "a", "local_2x1", launcher="local", max_steps=2, **options | INTERLEAVED | {"resume": None})
-    heturun(tmp_path / "b", "local_3x1", launcher="local", max_steps=4, pipeline="1f1b", **options)
+    heturun(tmp_path / "b", "local_3x1", launcher="local", max_steps=4, pipeline="1f1b", typed=["pipeline"], **options)
     heturun(tmp_path / "c", "local_2x1", launcher="local", **options | INTERLEAVED | {"stages_per_worker": 3})
     assert_close(final(tmp_path / "kept"), final(tmp_path / "whole_kept"), 0.0)
 
