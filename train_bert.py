@@ -13,6 +13,8 @@
     --preduce etc.   pipeline/sync/
 """
 
+from __future__ import annotations
+
 import sys
 from dataclasses import replace
 from pathlib import Path

@@ -13,6 +13,8 @@ any name to change it. For a model and data that need no flags, `heturun.fit` is
     --preduce etc.   pipeline/sync/
 """
 
+from __future__ import annotations
+
 import sys
 from dataclasses import replace
 from pathlib import Path

@@ -7,6 +7,8 @@ Each of its two blocks sleeps 96 ms for a batch of 16, and computes for a few. S
 cores, and a step takes about as long on any machine.
 """
 
+from __future__ import annotations
+
 import time
 import warnings
 from collections.abc import Callable

@@ -15,7 +15,8 @@ SAFE_LEARNING_RATE = 0.01
 def gradient_age(schedule: ScheduleConfig, *, stages: int) -> int:
     """Return the age in updates of the oldest gradient in a pipeline, once its accumulation has been decided.
 
-    >>> [gradient_age(ScheduleConfig(extra_in_flight=2, accumulate=count), stages=4) for count in (1, 4, 5)]
+    >>> configs = [ScheduleConfig(pipeline="pipedream", extra_in_flight=2, accumulate=count) for count in (1, 4, 5)]
+    >>> [gradient_age(config, stages=4) for config in configs]
     [5, 2, 1]
     """
     if schedule.pipeline == "2bw":

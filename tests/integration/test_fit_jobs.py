@@ -100,7 +100,7 @@ def test_the_export_survives_the_loss_of_pipeline_zero():
         "heturun.fit(Tied(), rows(), loss=loss, epochs=30).export('tuned.safetensors')\n"
     )
     printed = heturun("-w", "4", "--launcher", "local", sys.executable, str(script), *TWO_BY_TWO, "--preduce")
-    assert "pipeline 0 is lost" in printed and printed.count("exported") == 1
+    assert "pipeline 0 is lost" in printed and printed.count("exported tuned.safetensors") == 1
     Tied().load_state_dict(load_file("tuned.safetensors"))
 
 

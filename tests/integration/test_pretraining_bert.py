@@ -136,7 +136,7 @@ def test_two_stages_draw_the_same_dynamic_masks_and_keep_their_weights_unasked(d
     launches = {"model": (1, "auto"), "model-2": (2, "auto"), "model-3": (2, "threads")}
     for name, (stages, launcher) in launches.items():
         command = f"heturun -w {stages} --launcher {launcher} python3 train_bert.py {flags} --placement {stages}x1"
-        printed = run(command, directory, "--batch-size 8 --epochs 3 --max-steps 99 --eval-steps 99")
+        printed = run(command, directory, "--batch-size 8 --global-batch 8 --epochs 3 --max-steps 99 --eval-steps 99")
         assert f"exported out/{name}/model.safetensors, with its tokenizer" in printed
     one, two, threads = (load_file(directory / "out" / name / "model.safetensors") for name in launches)
     torch.testing.assert_close(two, one)

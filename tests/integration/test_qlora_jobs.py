@@ -27,9 +27,9 @@ def test_frozen_weights_are_neither_stored_nor_sent_and_the_result_is_whole(tmp_
     expected = dict(plain_training(with_lora(pretrained("nf4")), 2))  # averaging after every step equals all-reduce
     exported = peft.PeftModel.from_pretrained(pretrained("nf4"), "adapter").state_dict()
     torch.testing.assert_close(dict(exported), expected, rtol=0, atol=1e-5)
-    del expected["base_model.model.lm_head.weight"]  # tied
-    for weights in (torch.load("weights.pt"), dcp.read_weights(dcp.latest("saved"))):
-        torch.testing.assert_close(weights, expected, rtol=0, atol=1e-5)
+    torch.testing.assert_close(torch.load("weights.pt"), expected, rtol=0, atol=1e-5)
+    del expected["base_model.model.lm_head.weight"]  # a checkpoint has a tied weight once
+    torch.testing.assert_close(dcp.read_weights(dcp.latest("saved")), expected, rtol=0, atol=1e-5)
     stored = {name.removeprefix("model.") for name in dcp.read_shapes(dcp.latest("saved")) if name.startswith("model.")}
     ranks = [torch.load(f"rank-{rank}.pt") for rank in range(4)]
     sent = {name.removeprefix("model.") for rank in ranks for name in rank["sent"]}

@@ -660,7 +660,7 @@ def test_command_line_prepares_real_text_with_the_expected_masking_rate(tmp_path
     (tmp_path / "part.raw").write_text("".join(lines), encoding="utf-8")
     arguments = ["--input", str(tmp_path / "part.raw"), "--output", str(tmp_path / "out"), "--train-vocab", "2000"]
     run = subprocess.run(
-        [sys.executable, "-m", "datasets.prepare_wiki", *arguments, "--shards", "2", "--processes", "1"],
+        [sys.executable, "datasets/prepare_wiki.py", *arguments, "--shards", "2", "--processes", "1"],
         cwd=ROOT,
         capture_output=True,
         text=True,

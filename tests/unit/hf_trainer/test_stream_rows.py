@@ -139,7 +139,8 @@ def test_a_new_portion_goes_on_with_the_same_batches(workers, after):
 
 @pytest.mark.integration
 @thorough
-def test_a_stream_that_comes_in_another_order_when_it_is_started_again_gets_a_warning():
+def test_a_stream_that_comes_in_another_order_when_it_is_started_again_gets_a_warning(set_start_method):
+    set_start_method("fork")  # the generator cannot be pickled
     loader = DataLoader(Shuffled(random.SystemRandom().shuffle), 4, collate_fn=consume, num_workers=1)
     with logged_lines() as lines:
         read_with_new_portion(loader, after=3)

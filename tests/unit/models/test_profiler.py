@@ -200,7 +200,7 @@ def test_peak_allocated_bytes_skips_the_profiler_outside_the_main_thread() -> No
 @pytest.mark.integration
 @thorough
 def test_heturun_profile_writes_a_valid_profile_without_training(tmp_path: Path) -> None:
-    job = ["--dataset", "digits", "--placement", "2x1", "--pipeline", "1f1b", "--batch-size", "8"]
+    job = ["--dataset", "digits", "--placement", "2x1", "--microbatches", "4", "--batch-size", "8"]
     train = [sys.executable, str(ROOT / "train_resnet.py"), *job]
     done = heturun("profile", "--out", "p.json", "--", *train, cwd=tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr

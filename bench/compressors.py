@@ -1,8 +1,8 @@
 """Encoding and decoding speed of the gradient compressors, relative to a memory copy.
 
-    python bench/compression.py                                 all compressors, a ResNet-50 gradient, one core
-    python bench/compression.py --only sign qsgd:4 --rounds 21  selected compressors, more rounds
-    python bench/compression.py --whole                         the same elements as a single parameter
+    python bench/compressors.py                                 all compressors, a ResNet-50 gradient, one core
+    python bench/compressors.py --only sign qsgd:4 --rounds 21  selected compressors, more rounds
+    python bench/compressors.py --whole                         the same elements as a single parameter
 
 A 102 MB gradient is compressed as in training: checked for non-finite values, then encoded parameter by parameter into
 one payload. With error feedback, the previous residual is added first and the new one is stored. Decoding adds the
