@@ -7,6 +7,8 @@ r"""A custom model, data set, schedule and synchroniser. Options that take a nam
 Arguments are passed by name: a function receives those that it declares, such as `num_classes`, `seed` or `settings`.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from functools import partial
 from math import pi

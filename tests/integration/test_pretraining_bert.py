@@ -132,7 +132,7 @@ def test_the_readmes_bert_command_trains_validates_and_saves_by_steps(directory,
 @thorough
 @pytest.mark.forkable(transformers=True)
 def test_two_stages_draw_the_same_dynamic_masks_and_keep_their_weights_unasked(directory, shards):
-    flags = "--data DIR --dynamic-masking --pipeline 1f1b --optimizer sgd --learning-rate 0.1"
+    flags = "--data DIR --dynamic-masking --microbatches 4 --optimizer sgd --learning-rate 0.1"
     launches = {"model": (1, "auto"), "model-2": (2, "auto"), "model-3": (2, "threads")}
     for name, (stages, launcher) in launches.items():
         command = f"heturun -w {stages} --launcher {launcher} python3 train_bert.py {flags} --placement {stages}x1"

@@ -1,7 +1,7 @@
 """The CPU time of a round of 100 MB, with the Numba kernels and with the tensor operations that they replace.
 
-    python bench/kernels.py
-    python bench/kernels.py --pairs 15 'weights int8' 'gradients 2bit'
+    python bench/numba_kernels.py
+    python bench/numba_kernels.py --pairs 15 'weights int8' 'gradients 2bit'
 
 Two replicas are threads of this process, and talk over encrypted TCP, as between two hosts. `weights` is a round of
 partial reduce or local SGD under that --compressor, and `gradients` is an exchange of `--sync ef_sgd`.
