@@ -195,7 +195,7 @@ def test_a_pipeline_takes_a_loader_that_is_split_by_pipeline():
     model = Net()
     with heturun.Pipeline(model, torch.optim.SGD(model.parameters(), RATE)) as pipe:
         share = split_dataset_by_node(hugging_face_stream(), rank=pipe.pipeline, world_size=pipe.num_pipelines)
-        for batch in islice(DataLoader(share, batch_size=BATCH, num_workers=2), 4):
+        for batch in islice(DataLoader(share, batch_size=BATCH, num_workers=2, multiprocessing_context="fork"), 4):
             pipe.step(batch)
         pipe.export("weights.safetensors")
     if is_first_rank():
