@@ -108,6 +108,7 @@ class Coordinator:
         self._stdin: int | None = None
         self._parentless = False  # the parent process has exited
         self._ended = False
+        self.exit_status: int | None = None  # set by a signal's handler
         self._fds = [int(sock.get(zmq.FD)) for sock in (self._router, self._zap, self._monitor)]
 
     def _bind(self, key: bytes, address: str) -> str:
@@ -169,6 +170,8 @@ class Coordinator:
         self._admit()  # a ZeroMQ descriptor is edge-triggered, so drain the sockets first
         self._report_rejected_clients()
         while not (self._ended or (state_machine.over and not for_ever)):
+            if self.exit_status is not None:  # the handler's own SystemExit is sometimes swallowed in library code
+                raise SystemExit(self.exit_status)
             now = time.monotonic()
             if now > expected + PAUSE_S:
                 state_machine.paused(now - expected, now)
@@ -327,7 +330,8 @@ def _end_on_signals(coordinator: Coordinator) -> HelperSignals:
     """Exit on SIGTERM and SIGINT, with a failure status if workers still need the coordinator."""
 
     def end(number: int, frame: FrameType | None) -> None:
-        raise SystemExit(128 + number if coordinator.needed else 0)
+        coordinator.exit_status = 128 + number if coordinator.needed else 0
+        raise SystemExit(coordinator.exit_status)
 
     return HelperSignals(end)
 

@@ -322,8 +322,14 @@ def test_failed_save_gives_a_user_error_and_leaves_no_files(tmp_path: Path) -> N
 def save_on_a_host_of_its_own(store: Path, directory: Path, rank: int, size: int, conn) -> None:
     """Each rank sees its own folder under the same name, as two hosts without a shared file system do."""
     os.chdir(directory / str(rank))
-    real = Path.is_dir
-    Path.is_dir = lambda self: real(self) and (rank == 0 or ".tmp-" not in self.name)
+    stat = os.stat
+
+    def stat_of_this_host(path, **options):
+        if rank and ".tmp-" in os.path.basename(path):
+            raise FileNotFoundError(path)
+        return stat(path, **options)
+
+    os.stat = stat_of_this_host
     save_a_stage(store, directory, rank, size, conn)
 
 
