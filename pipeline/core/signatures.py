@@ -7,5 +7,5 @@ from typing import Any
 
 
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """As `inspect.signature`, which raises `NameError` if an annotation's name is imported only for type checkers."""
+    """Return a signature, also if an annotation names something that is imported only for type checkers."""
     return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)

@@ -28,7 +28,7 @@ class Home(NamedTuple):
 
     @property
     def tensor(self) -> Any:
-        return self.table[self.key] if self.key in self.table else None
+        return self.table[self.key] if self.key in self.table else None  # TorchScript has no `get`
 
     @property
     def identity(self) -> int | str:
