@@ -31,6 +31,7 @@ from pipeline.stage.build import make_stage
 from pipeline.stage.optim.lars import Lars
 from pipeline.transport.buffer_pool import BufferPool
 from pipeline.transport.device_wait import DEFAULT_WAITER
+from tests.helpers.log_capture import logged_lines
 
 PARTNER = 8.0  # each of the partner's weights
 
@@ -286,6 +287,29 @@ def test_a_jump_of_the_weights_gets_a_warning(monkeypatch):
         replica.run_rounds()
     (line,) = lines
     assert "after update 5, stage 0 is 5e+03 times as far" in line
+
+
+@pytest.mark.parametrize("updates_in_rounds", [False, True])
+@pytest.mark.parametrize(("change", "warns"), [(4.0, False), (4000.0, True)])
+def test_rounds_that_read_no_new_update_do_not_set_the_usual_distance(change, warns, updates_in_rounds):
+    """A slow pipeline attends several rounds between two updates, and is then a rounding error away from their mean."""
+    replica = Replica(StageVector(zeros()), parts=32)
+    replica.vector.write(torch.linspace(-100.0, 100.0, 64))
+    replica.update(4.0)
+
+    def update_after_the_last_read(number):
+        if number == 31 and len(replica.proposals) in (2, 4):
+            replica.update(4.0)
+
+    if updates_in_rounds:
+        replica.while_travelling = update_after_the_last_read
+    with logged_lines() as lines:
+        replica.run_rounds()
+        assert len(replica.proposals) >= 3
+        for size in (4.0, 4.0, change):
+            replica.update(size)
+            replica.run_rounds()
+    assert len(lines) == warns
 
 
 @pytest.mark.parametrize(("round_s", "parts"), [(0.2, 4), (1.0, 16), (1.5, 32), (30.0, 64)])
