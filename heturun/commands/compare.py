@@ -119,7 +119,13 @@ def parser() -> Parser:
         help="predict the speeds from the command's --profile, as heturun simulate does; starts no job",
     )
     add("--steps", type=int, metavar="N", help=f"measured steps per run (default: {STEPS}; with --target, all)")
-    add("--warmup", type=int, default=WARMUP, metavar="N", help=f"unmeasured warm-up steps (default: {WARMUP})")
+    add(
+        "--warmup",
+        type=int,
+        default=WARMUP,
+        metavar="N",
+        help=f"unmeasured warm-up steps of a real job (default: {WARMUP}); a simulation needs none",
+    )
     add("--rounds", type=int, default=1, metavar="R", help="repeat all runs R times and take medians (default: 1)")
     add("--out", type=_path, default=Path("out/compare"), metavar="DIR", help="output directory (default: out/compare)")
     add("--dry-run", action="store_true", help="print the commands; start nothing")
