@@ -65,7 +65,6 @@ __all__ = [
     "parse_to",
     "preserving_versions",
     "private",
-    "saved_tensors_show_hooks",
     "storage_use_count",
     "swap_tensor_impl",
     "tree_flatten",
@@ -179,14 +178,14 @@ is_alias_of: Callable[[Tensor, Tensor], bool] = _alias("torch._C", "_is_alias_of
 swap_tensor_impl: Callable[[Tensor, Tensor], None] = _alias("torch._C", "_swap_tensor_impl")
 # Returns the device, dtype, `non_blocking` and memory format that the arguments of `to` ask for.
 parse_to: Callable[..., tuple[Any, Any, bool, Any]] = _alias("torch._C", "_nn._parse_to")
-# Returns the reference count of the storage with a given `_cdata`. None in a build that does not expose the count.
-storage_use_count: Any = getattr(_C, "_storage_Use_Count", None)
+# Returns the reference count of the storage with a given `_cdata`.
+storage_use_count: Callable[[int], int] = _alias("torch._C", "_storage_Use_Count")
 
 
 def count_storage_users(tensor: Tensor) -> int:
     """Return how many tensors use the storage of `tensor`."""
     storage = tensor.untyped_storage()
-    return int(private(_C, "_storage_Use_Count")(storage._cdata)) - 1  # minus the storage's Python object
+    return storage_use_count(storage._cdata) - 1  # minus the storage's Python object
 
 
 # --- autograd and tracing
@@ -222,11 +221,6 @@ def backward_retains_graph() -> bool:
 def has_saved_tensors_hooks() -> bool:
     """Whether a context of `saved_tensors_hooks` is active."""
     return private(_C._autograd, "_top_saved_tensors_default_hooks")(True) is not None
-
-
-def saved_tensors_show_hooks() -> bool:
-    """Whether this torch tells which tensors of a graph were saved through hooks."""
-    return hasattr(private(_C._autograd, "SavedTensor"), "unpack_hook")
 
 
 def preserving_versions(tensors: Iterable[Tensor]) -> AbstractContextManager[object]:

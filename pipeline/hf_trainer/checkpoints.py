@@ -77,7 +77,7 @@ class Checkpoints:
     # --- saving
 
     def save_model(self, output_dir: str | None, _internal_call: bool, *, has_own_save: bool) -> None:
-        """Let every caller wait for the files; earlier versions of transformers call `_save` on the main rank only.
+        """Let every caller wait for the files; another base class may call `_save` on the main rank only.
 
         Args:
             has_own_save: whether a subclass overrides `_save`, and so may rely on being the only writer.

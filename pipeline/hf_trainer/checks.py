@@ -59,6 +59,7 @@ RELIED_ON = {
     "_issue_warnings_after_load": "load_result",
     "_load_optimizer_and_scheduler": "checkpoint",
     "_get_collator_with_removed_columns": "data_collator description",
+    "get_resumed_dataloader": ANY_PARAMETERS,
     "_prepare_input": ANY_PARAMETERS,
     "_get_grad_norm": ANY_PARAMETERS,
     "_clip_grad_norm": ANY_PARAMETERS,

@@ -77,8 +77,7 @@ class Feed:
 
     def __init__(self, trainer: Any, jobs: Jobs, run: int = 0) -> None:
         self.batches: list[Batch] = []
-        resume = getattr(trainer, "get_resumed_dataloader", None)  # older releases of transformers lack the method
-        self.has_own_resume = resume is not None and not is_code_of("transformers", resume)
+        self.has_own_resume = not is_code_of("transformers", trainer.get_resumed_dataloader)
         self._trainer = trainer
         self._jobs = jobs
         self._run = run

@@ -18,7 +18,7 @@ from pipeline.models.python_state import is_ours
 from pipeline.models.replay.check import fold
 from pipeline.models.tensor_access import tensors_in
 from pipeline.split.refusal import describe_failure, tentatively
-from pipeline.torch_internals import DisableTorchFunction, saved_tensors_show_hooks
+from pipeline.torch_internals import DisableTorchFunction
 
 Sums = list[list[float]]  # the `fold` of each of several tensors
 
@@ -99,8 +99,6 @@ class GraphTrial:
 
 def _has_other_hooks(node: Any) -> bool:
     """Whether a node is known to have saved a tensor through hooks other than the trial's."""
-    if not saved_tensors_show_hooks():
-        return False
     try:
         saved_tensors = node._raw_saved_tensors
     except RuntimeError:  # a backward within the forward has freed them

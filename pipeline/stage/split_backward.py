@@ -13,9 +13,8 @@ as two uses of one weight, form a *group* and run together.
 
 A group that cannot wait (`_can_wait`) runs in the first pass, so the result is always that of a plain backward.
 
-No group can wait in a stage that uses reentrant checkpointing or compiled code, nor under a torch that does not show
-which tensors a checkpoint has saved: 2.14 does, and 2.9 does not. The gradients are those of 1F1B, up to the order in
-which the uses of a shared weight are added.
+No group can wait in a stage that uses reentrant checkpointing or compiled code. The gradients are those of 1F1B, up to
+the order in which the uses of a shared weight are added.
 
 Since only the graph is used, zero-bubble schedules need no change to the model's modules.
 """
@@ -31,12 +30,9 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
-from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.models.tensor_access import autograd_graph
-from pipeline.torch_internals import engine_run_backward, saved_tensors_show_hooks
-
-logger = get_logger(__name__)
+from pipeline.torch_internals import engine_run_backward
 
 Node = Any  # a node of the autograd graph; torch's Node class lacks the attributes of the concrete node types
 Graph = Mapping[Node, Sequence[Node]]  # node -> the nodes that it passes gradients to
@@ -119,20 +115,6 @@ class WeightGradients:
             self._groups.popleft().accumulate()
 
 
-@cache
-def can_split() -> bool:
-    """Whether torch shows which tensors were saved through hooks; if not, warn once.
-
-    Without that, the second pass could repeat a checkpointed forward, and update its BatchNorm statistics again.
-    """
-    if saved_tensors_show_hooks():
-        return True
-    logger.warning(
-        f"warning: torch {torch.__version__} cannot split a backward pass, so pipeline bubbles remain; upgrade torch"
-    )
-    return False
-
-
 def backward_inputs(outputs: Sequence[Tensor], gradients: Gradients, inputs: Sequence[Tensor]) -> WeightGradients:
     """Run the part of `torch.autograd.backward(outputs, gradients)` that sets the `grad` of the leaves `inputs`.
 
@@ -143,7 +125,7 @@ def backward_inputs(outputs: Sequence[Tensor], gradients: Gradients, inputs: Seq
     graph = autograd_graph(roots)
     rest = WeightGradients()
     is_plain = any(_NEEDS_PLAIN_BACKWARD.search(kind.__name__) for kind in set(map(type, graph)))
-    groups = [] if is_plain or not can_split() else _groups(graph, _input_path(graph, inputs), roots)
+    groups = [] if is_plain else _groups(graph, _input_path(graph, inputs), roots)
     waiting = {group for group in groups if _can_wait(group)}
     if not waiting:
         torch.autograd.backward(outputs, gradients)

@@ -13,9 +13,8 @@ import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from sys import getrefcount
-from typing import Any, Protocol
+from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -27,24 +26,8 @@ ALWAYS_CACHED_BYTES = 16 << 20  # extra bytes that the less recently used sizes 
 MAX_SLOTS = 64  # most slots per ring; only a caller that keeps every tensor needs more, and the oldest is dropped
 
 
-class ReceiveSlot(Protocol):
+class ReceiveSlot:
     """A tensor of fixed layout, a flat view of its bytes, and the transport's persistent receive requests."""
-
-    tensor: Tensor
-    flat: Tensor
-    request: Any
-    more: tuple[Any, ...]
-
-    @property
-    def idle(self) -> bool:
-        """Whether nothing else refers to the memory, through a tensor or through the storage."""
-
-    def fresh(self) -> Tensor:
-        """Return an alias to hand out; the slot is busy while any tensor derived from it lives."""
-
-
-class CountingSlot:
-    """A slot that reads the storage's reference count, which only GPU builds of torch expose."""
 
     __slots__ = ("_address", "_idle_holders", "_idle_references", "_storage", "flat", "more", "request", "tensor")
 
@@ -60,43 +43,15 @@ class CountingSlot:
 
     @property
     def idle(self) -> bool:
+        """Whether nothing else refers to the memory, through a tensor or through the storage."""
         return (
             storage_use_count(self._address) == self._idle_references
             and getrefcount(self._storage) == self._idle_holders
         )
 
     def fresh(self) -> Tensor:
+        """Return an alias to hand out; the slot is busy while any tensor derived from it lives."""
         return self.tensor.detach()
-
-
-class NumpySlot:
-    """A slot backed by a NumPy array, whose reference count tells whether it is in use. About 3 us slower."""
-
-    __slots__ = ("_array", "_idle_holders", "_layout", "flat", "more", "request", "tensor")
-
-    def __init__(self, layout: Layout) -> None:
-        self._layout = layout
-        self._array = np.empty(layout.nbytes, dtype=np.uint8)
-        self.request: Any = None
-        self.more: tuple[Any, ...] = ()
-        self.tensor = self.fresh()
-        self.flat = bytes_of(self.tensor)
-        self._idle_holders = getrefcount(self._array)
-
-    @property
-    def idle(self) -> bool:
-        return getrefcount(self._array) == self._idle_holders
-
-    def fresh(self) -> Tensor:
-        dtype, shape, stride = self._layout
-        if not self._layout.nbytes:
-            return torch.empty_strided(shape, stride, dtype=dtype)
-        return torch.frombuffer(self._array, dtype=dtype).as_strided(shape, stride)
-
-
-def best_slot_type() -> Callable[[Layout], ReceiveSlot]:
-    """Return the fastest slot class that this build of torch supports."""
-    return NumpySlot if storage_use_count is None else CountingSlot
 
 
 class SlotRing:
@@ -105,7 +60,6 @@ class SlotRing:
     Args:
         prepare: called with every new slot.
         discard: called with every slot that is dropped.
-        make: the slot class.
     """
 
     def __init__(
@@ -114,10 +68,8 @@ class SlotRing:
         *,
         prepare: Callable[[ReceiveSlot], object] = lambda slot: None,
         discard: Callable[[ReceiveSlot], object] = lambda slot: None,
-        make: Callable[[Layout], ReceiveSlot] | None = None,
     ) -> None:
         self.layout = layout
-        self._make_slot = make or best_slot_type()
         self._prepare = prepare
         self._discard = discard
         self._slots: deque[ReceiveSlot] = deque()
@@ -137,7 +89,7 @@ class SlotRing:
     def _make(self) -> ReceiveSlot:
         if len(self._slots) == MAX_SLOTS:
             self._discard(self._slots.popleft())
-        slot = self._make_slot(self.layout)
+        slot = ReceiveSlot(self.layout)
         self._prepare(slot)
         self._slots.append(slot)
         return slot

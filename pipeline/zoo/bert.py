@@ -25,7 +25,7 @@ from transformers.models.bert import modeling_bert
 
 from pipeline.errors import UserError
 from pipeline.models.labels import PREDICTED, first_positions
-from pipeline.models.layered import Block, LayeredModel, Tensors, as_tuple
+from pipeline.models.layered import Block, LayeredModel, Tensors
 from pipeline.zoo.bert_config import BertShape, read_shape
 
 hf_bert: Any = modeling_bert  # only partly typed, and differently in each version
@@ -137,7 +137,7 @@ class Layer(hf_bert.BertLayer):  # type: ignore[misc]
     def forward(self, hidden: Tensor, mask: Tensor) -> Tensors:
         attended = mask if mask.dtype == torch.bool else (mask & 1).bool()
         result = super().forward(hidden, attention_mask=self.expand_mask(attended, hidden.dtype))
-        return as_tuple(result)[0], mask  # a tuple in transformers 4, a tensor in 5
+        return result, mask
 
 
 def _boolean_mask(mask: Tensor, dtype: torch.dtype) -> Tensor:

@@ -84,8 +84,6 @@ def test_an_override_of_get_resumed_dataloader_seeks_by_the_global_batch(way):
             with mock.patch.object(self, "train_dataset", rest):
                 return self.get_train_dataloader()
 
-    if not hasattr(transformers.Trainer, "get_resumed_dataloader"):
-        return
     for checkpoint in (None, "out/checkpoint-4"):
         with in_layout("2x2"), logged_lines() as lines:
             trainer = build(ROWS, kind=Seeking, save_strategy="steps", save_steps=4)

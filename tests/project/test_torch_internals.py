@@ -6,7 +6,6 @@ import runpy
 from pathlib import Path
 
 import pytest
-import torch
 
 from pipeline import torch_internals
 from pipeline.errors import UserError
@@ -98,7 +97,7 @@ def test_a_name_that_is_gone_fails_only_where_it_is_used(monkeypatch: pytest.Mon
     ("name", "use"),
     [
         ("torch._C._current_graph_task_id", torch_internals.is_in_backward),
-        ("torch._C._storage_Use_Count", lambda: torch_internals.count_storage_users(torch.ones(1))),
+        ("torch.autograd.forward_ad._current_level", torch_internals.is_forward_ad_active),
     ],
 )
 def test_so_does_one_that_is_looked_up_at_each_call(monkeypatch: pytest.MonkeyPatch, name, use) -> None:

@@ -11,9 +11,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.checkpoint import checkpoint
 
 from pipeline.errors import UserError
-from pipeline.stage.split_backward import MAX_FORKS, backward_inputs, can_split
-
-pytestmark = pytest.mark.skipif(not can_split(), reason="this torch does not show the hooks of saved tensors")
+from pipeline.stage.split_backward import MAX_FORKS, backward_inputs
 
 
 class Scale(torch.autograd.Function):

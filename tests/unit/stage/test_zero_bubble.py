@@ -10,7 +10,6 @@ from torch.utils.checkpoint import checkpoint
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.replicas import comm_overlap
 from pipeline.stage.protocols import NoReducer
-from pipeline.stage.split_backward import can_split
 from pipeline.stage.stage import StageOptions
 from pipeline.transport.local import local_transports
 from tests.conftest import thorough
@@ -147,7 +146,6 @@ class Watching(NoReducer):
         torch.testing.assert_close(early, dict(enumerate(self._weights.gradients)), rtol=0, atol=0)
 
 
-@pytest.mark.skipif(not can_split(), reason="this torch computes all gradients in the first half")
 def test_every_gradient_is_reported_once_and_complete_during_the_last_weight_gradients():
     trained(mlp_job(3, "zb-h1", microbatches=4, accumulate=2, batches=4, batchnorm=True, reducer=Watching))
 

@@ -9,34 +9,18 @@ import pytest
 import torch
 from torch import Tensor
 
-from pipeline.transport.buffer_pool import (
-    MAX_SLOTS,
-    BufferPool,
-    CountingSlot,
-    NumpySlot,
-    ReceiveSlot,
-    SlotRing,
-    best_slot_type,
-)
+from pipeline.transport.buffer_pool import MAX_SLOTS, BufferPool, ReceiveSlot, SlotRing
 from pipeline.transport.protocol import Layout, layout_of
 
 LAYOUT = Layout(torch.float32, torch.Size([4, 8]), (8, 1))
-KINDS = [CountingSlot, NumpySlot] if best_slot_type() is CountingSlot else [NumpySlot]
-Make = Callable[[Layout], ReceiveSlot]
-
-
-@pytest.fixture(params=KINDS, ids=lambda kind: kind.__name__)
-def kind(request: pytest.FixtureRequest) -> Make:
-    """Each slot type; both must meet the same contract."""
-    return request.param
 
 
 def address(tensor: Tensor) -> int:
     return tensor.untyped_storage().data_ptr()
 
 
-def test_buffer_is_reused_after_its_tensor_is_freed(kind: Make) -> None:
-    ring = SlotRing(LAYOUT, make=kind)
+def test_buffer_is_reused_after_its_tensor_is_freed() -> None:
+    ring = SlotRing(LAYOUT)
     first = ring.take().fresh()
     where = address(first)
     assert address(ring.take().fresh()) != where
@@ -45,9 +29,9 @@ def test_buffer_is_reused_after_its_tensor_is_freed(kind: Make) -> None:
     assert len(ring) == 2
 
 
-def test_tensors_have_the_layout_of_the_ring(kind: Make) -> None:
+def test_tensors_have_the_layout_of_the_ring() -> None:
     example = torch.empty(2, 3, 4, 5, dtype=torch.bfloat16).to(memory_format=torch.channels_last)
-    slot = SlotRing(layout_of(example), make=kind).take()
+    slot = SlotRing(layout_of(example)).take()
     assert layout_of(slot.fresh()) == layout_of(example)
     assert slot.flat.dtype == torch.uint8 and slot.flat.shape == (example.nbytes,)
     slot.flat.fill_(0)
@@ -78,8 +62,8 @@ HOLDERS: dict[str, Callable[[Tensor], Any]] = {
 
 
 @pytest.mark.parametrize("holder", HOLDERS)
-def test_buffer_is_not_reused_while_referenced(kind: Make, holder: str) -> None:
-    ring = SlotRing(LAYOUT, make=kind)
+def test_buffer_is_not_reused_while_referenced(holder: str) -> None:
+    ring = SlotRing(LAYOUT)
     slot = ring.take()
     where = address(slot.tensor)
     held = HOLDERS[holder](slot.fresh())
@@ -90,17 +74,17 @@ def test_buffer_is_not_reused_while_referenced(kind: Make, holder: str) -> None:
     assert slot.idle
 
 
-def test_backward_releases_the_buffer_that_autograd_saved(kind: Make) -> None:
-    slot = SlotRing(LAYOUT, make=kind).take()
+def test_backward_releases_the_buffer_that_autograd_saved() -> None:
+    slot = SlotRing(LAYOUT).take()
     loss = saved_by_autograd(slot.fresh())
     assert not slot.idle
     loss.backward()
     assert slot.idle
 
 
-def test_gradients_are_correct_with_reused_buffers(kind: Make) -> None:
+def test_gradients_are_correct_with_reused_buffers() -> None:
     """Three micro-batches are in flight at a time, as under 1F1B."""
-    ring = SlotRing(LAYOUT, make=kind)
+    ring = SlotRing(LAYOUT)
     weight = torch.randn(8, 8, requires_grad=True)
     alive: list[tuple[Tensor, Tensor]] = []
     for number in range(20):
@@ -118,10 +102,10 @@ def test_gradients_are_correct_with_reused_buffers(kind: Make) -> None:
     assert len(ring) <= 4
 
 
-def test_full_ring_evicts_its_oldest_slot(kind: Make) -> None:
+def test_full_ring_evicts_its_oldest_slot() -> None:
     made: list[ReceiveSlot] = []
     given_up: list[ReceiveSlot] = []
-    ring = SlotRing(LAYOUT, make=kind, prepare=made.append, discard=given_up.append)
+    ring = SlotRing(LAYOUT, prepare=made.append, discard=given_up.append)
     kept = [ring.take().fresh() for _ in range(MAX_SLOTS + 5)]
     assert len({address(tensor) for tensor in kept}) == MAX_SLOTS + 5
     assert len(ring) == MAX_SLOTS and given_up == made[:5]
@@ -129,8 +113,8 @@ def test_full_ring_evicts_its_oldest_slot(kind: Make) -> None:
     assert len(ring) == 0 and len(given_up) == len(made)
 
 
-def test_empty_tensor_gets_a_slot(kind: Make) -> None:
-    slot = SlotRing(Layout(torch.int64, torch.Size([0, 3]), (3, 1)), make=kind).take()
+def test_empty_tensor_gets_a_slot() -> None:
+    slot = SlotRing(Layout(torch.int64, torch.Size([0, 3]), (3, 1))).take()
     assert slot.fresh().shape == (0, 3) and slot.flat.shape == (0,)
 
 
