@@ -139,7 +139,8 @@ def test_every_rank_runs_on_the_host_that_the_layout_names(launch: Launch, launc
 def test_a_sites_variables_for_open_mpi_do_not_clash_with_the_launchers_options(launch: Launch) -> None:
     code = "from mpi4py import MPI; print('sum', MPI.COMM_WORLD.allreduce(1))"
     site = {"OMPI_MCA_pml": "ob1", "PRTE_MCA_prte_tmpdir_base": "/tmp"}
-    site |= {"OMPI_MCA_btl_tcp_if_exclude": f"lo,{OUTER_CARD}", "PRTE_MCA_prte_if_exclude": f"lo,{OUTER_CARD}"}
+    site["OMPI_MCA_btl_tcp_if_exclude"] = f"lo,{OUTER_CARD}"
+    site["PRTE_MCA_prte_if_exclude"] = OUTER_CARD  # a list crashes mpirun 5 at random: openpmix/prrte#2553
     status, lines = launch.run("mpi", code, layout="pair", **site)
     assert (status, sum(line.endswith("sum 2") for line in lines)) == (0, 2), lines
 
