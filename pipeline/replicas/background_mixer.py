@@ -44,7 +44,6 @@ class LiveParts(SlicedVector):
 
     Attributes:
         began: when the first part was ready to travel.
-        step: the update after which the first part was read.
         sent_samples, mean_samples: elements that the health check samples from each part, before and after averaging.
     """
 
@@ -72,7 +71,6 @@ class LiveParts(SlicedVector):
         self._readings: deque[Reading] = deque()
         self._travelling: dict[int, tuple[int, Tensor]] = {}  # part -> the step and the values that were read
         self.began = now()
-        self.step = 0
         self.sent_samples: list[Tensor] = []
         self.mean_samples: list[Tensor] = []
 
@@ -95,7 +93,6 @@ class LiveParts(SlicedVector):
             raise GroupBroken(self._pipeline)
         if number == 0:
             self.began = self._now()
-            self.step = reading.step
         self._travelling[number] = reading.step, sent
         return sent
 
@@ -262,7 +259,7 @@ class BackgroundMixer(NullMixer):
         self.round_count.add_round()
         if parts.sent_samples:
             samples = torch.cat(parts.sent_samples), torch.cat(parts.mean_samples)
-            self._health.after_parts(*samples, parts.step, context.communicator.copier)
+            self._health.after_parts(*samples, self.step, context.communicator.copier)
         return is_long(group.parts)
 
     def _proposed_parts(self) -> int:

@@ -28,6 +28,7 @@ HISTORY_SIZE = 32  # past rounds that a distance is compared with
 MIN_HISTORY = 2
 JUMP = 100.0  # a distance counts as a jump above this multiple of the largest recent distance
 NEGLIGIBLE = 0.1  # a distance below this fraction of the weights' norm is never a jump
+ROUNDING = 1e-6  # a distance below this fraction of the norm is a rounding error, and stays out of the history
 
 
 def all_finite(x: Tensor) -> bool:
@@ -128,29 +129,24 @@ class ReplicaHealth:
         return x
 
     def after_parts(self, sent: Tensor, mean: Tensor, step: int, copier: HostCopier) -> None:
-        """Warn if the weights of a background round had jumped, given samples of the sent weights and of the mean.
-
-        Args:
-            step: the last update that all the sent weights include.
-        """
+        """Warn if the weights of a background round had jumped, given samples of the sent weights and of the mean."""
         (last,) = copier.to_host([sent if self._last is None else self._last])
         self._note_distance(float(torch.dist(sent, last)), float(torch.linalg.vector_norm(last)), step)
         self._last = mean
 
     def _note_distance(self, distance: float, norm: float, step: int) -> None:
         """Compare the distance from the last round's result, whose norm is `norm`, with recent distances."""
-        updates = step - self._step
+        updates = max(1, step - self._step)
         self._step = step
-        if self._last is None or self._client is None or self._client.fenced:
-            return
-        usual = max(self._speeds) * max(1, updates) if len(self._speeds) >= MIN_HISTORY else 0.0
-        if 0 < JUMP * usual < distance and distance > NEGLIGIBLE * norm:
-            self.on_jump(
-                f"after update {step}, {self._name} is {distance / usual:.3g} times as far from the other replicas "
-                "as usual, and its weights are being averaged into theirs"
-            )
-        if updates > 0:  # without an update since the last round, the distance is only a rounding error
-            self._speeds.append(distance / updates)
+        if self._last is not None and self._client is not None and not self._client.fenced:
+            usual = max(self._speeds) * updates if len(self._speeds) >= MIN_HISTORY else 0.0
+            if 0 < JUMP * usual < distance and distance > NEGLIGIBLE * norm:
+                self.on_jump(
+                    f"after update {step}, {self._name} is {distance / usual:.3g} times as far from the other replicas "
+                    "as usual, and its weights are being averaged into theirs"
+                )
+            if distance > ROUNDING * norm:  # else no update has changed the weights since the last round
+                self._speeds.append(distance / updates)
 
     def after_round(self, x: Tensor) -> None:
         """Note the weights that a round has agreed on."""

@@ -64,12 +64,13 @@ def test_jump_by_orders_of_magnitude_is_warned_of(noise: float, updates: int, wa
     assert [line.startswith("warning: after update 6, pipeline 1 is") for line in lines] == [True] * warns
 
 
-def test_averages_without_an_update_between_them_do_not_set_the_usual_distance() -> None:
+@pytest.mark.parametrize("steps", [(3, 3, 3), (1, 2, 3)], ids=["no updates", "skipped updates"])
+def test_rounds_with_unchanged_weights_do_not_set_the_usual_distance(steps: tuple[int, ...]) -> None:
     health, _ = health_of(100)
     mean = torch.ones(100)
     with logged_lines() as lines:
-        for step, distance in [(1, 0.5), (1, 1e-7), (1, 1e-7), (2, 0.5), (3, 0.5), (4, 500.0)]:
+        for step, distance in [*((step, 1e-7) for step in steps), (4, 0.5), (5, 0.5), (6, 500.0)]:
             health.before_round(mean + distance, step)
             health.after_round(mean)
     (line,) = lines
-    assert line.startswith("warning: after update 4, pipeline 1 is 1e+03 times as far")
+    assert line.startswith("warning: after update 6, pipeline 1 is 1e+03 times as far")
