@@ -75,6 +75,7 @@ if options.with_trainer:
         "out",
         per_device_train_batch_size=BATCH,
         dataloader_num_workers=options.loaders,
+        dataloader_multiprocessing_context="fork" if options.loaders else None,  # as in `fit`
         num_train_epochs=1,
         save_strategy="no",
         report_to=[],
