@@ -4,6 +4,7 @@ The variable FEEDING_JOB describes the job. Every process appends what it does t
 """
 
 import json
+import multiprocessing
 import os
 import time
 from contextlib import nullcontext
@@ -193,6 +194,7 @@ def run_trainer(model: nn.Module) -> None:
 
 
 if __name__ == "__main__":
+    multiprocessing.set_start_method("fork")  # loader processes inherit TRAINING_PROCESS, and all tools start alike
     torch.manual_seed(0)
     RUNS = {"ddp": run_ddp, "fit": run_fit, "pipeline": run_pipeline, "trainer": run_trainer, "stock": run_trainer}
     RUNS[JOB.tool](Model())
