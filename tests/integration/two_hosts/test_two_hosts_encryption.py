@@ -1,6 +1,7 @@
 """Tensors between hosts: heturun's own encryption, and a WireGuard tunnel between hosts that reach only a hub."""
 
 import contextlib
+import socket
 import subprocess
 import time
 
@@ -69,6 +70,12 @@ def test_required_encryption_refuses_all_reduce_without_a_tunnel(tmp_path):
         assert PATTERN not in heard
 
 
+def is_listening(interface):
+    """Ask without `wg`, which deletes the socket of any daemon that does not listen yet, and so ends that daemon."""
+    with socket.socket(socket.AF_UNIX) as client:
+        return client.connect_ex(f"/var/run/wireguard/{interface}.sock") == 0
+
+
 @contextlib.contextmanager
 def wireguard(net):
     """Join w0 and w1 through the hub, as examples/wireguard/README.md does; yield each host's interface."""
@@ -84,7 +91,7 @@ def wireguard(net):
             argv = [find("wireguard-go"), "--foreground", name]
             daemons.append(net.run_in(host, argv, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
             deadline = time.monotonic() + 60
-            while name not in run(host, "wg show interfaces").stdout:
+            while not is_listening(name):
                 if daemons[-1].poll() is not None:
                     pytest.skip("wireguard-go cannot create a TUN device here")
                 assert time.monotonic() < deadline
