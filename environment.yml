@@ -11,7 +11,7 @@ dependencies:
       - "numpy>=2.5"
       - "numba>=0.68"
       - "torchvision>=0.29"
-      - "transformers>=5.27"
+      - "transformers>=5.27.1"
       - "tokenizers>=0.23.3"
       - "regex>=2027.1.8"
       - "safetensors>=0.8"
