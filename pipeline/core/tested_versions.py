@@ -12,7 +12,7 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 TESTED_VERSIONS = {  # oldest and newest tested release; `make test-floor` and `make test-latest` run them
     "torch": ("2.14", "2.16"),
-    "transformers": ("5.27", "5.27"),  # tested for Trainer
+    "transformers": ("5.27.1", "5.27.1"),  # tested for Trainer
     "trl": ("1.21", "1.21"),
     "accelerate": ("1.16", "1.16"),
     "peft": ("0.22", "0.22"),
