@@ -223,6 +223,7 @@ class World:
         self.has_connected = False  # stays true after `close`, since this run's keys in the store are used up
         self._spans_job = False  # whether torch.distributed spans the whole job
         self.uses_script_group = False  # whether torch's default group is the script's; set before connect()
+        self.ended_group: object = None  # Accelerate's group, whose connections stay open until connect()
         self.job_group: Any = None  # the Gloo group of all ranks that torch.distributed spans, after connect()
         self._groups: list[Any] = []  # groups made next to the script's default group, which do not end with it
         self._pipeline_group: Any = None
@@ -322,6 +323,7 @@ class World:
             self._join_pipeline()
         elif self.size > 1:
             self._join_job()
+        self.ended_group = None
 
     def _join_job(self) -> None:
         peers = self._rendezvous_job(self.control)

@@ -95,7 +95,7 @@ def join_job(options: Options, *, amp_source: str = "keyword", wrapper: Distribu
     if amp_source != "trainer" and _has_script_group(world, wrapper):
         join_script_group(world, wrapper)
     elif identity.launcher != "nobody" and (not world.earlier_runs or has_own_group()):
-        take_over(keeps_group=_has_group_of_a_job())
+        world.ended_group = take_over(keeps_group=_has_group_of_a_job())
     if world.size > 1:
         use_threads(world)
         if world.launcher == "mpirun" and not settings.dry_run:  # the start-up progress can only be kept in the store

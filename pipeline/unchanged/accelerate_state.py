@@ -94,26 +94,33 @@ def has_prepared_loader() -> bool:
     return bool(_prepared.alive)
 
 
-def take_over(*, keeps_group: bool = False) -> None:
+def take_over(*, keeps_group: bool = False) -> object:
     """End the process group that Accelerate has started, as it does under torchrun, before heturun starts its own.
 
     Args:
         keeps_group: whether Accelerate has only adopted an earlier job's group, which that job needs in order to close.
+
+    Returns:
+        The ended group, or None. Its connections close with the last reference, which fails a rank that is still
+        making them, so keep it until the ranks have met again.
     """
     module = sys.modules.get(STATE_MODULE)
     if module is None or not module.PartialState._shared_state:
-        return
+        return None
     import torch.distributed as dist
 
     from pipeline.cluster.rendezvous import adopt_store
     from pipeline.torch_internals import default_store
 
     _adapt(module)
+    ended_group = None
     if dist.is_initialized() and not keeps_group:
+        ended_group = dist.group.WORLD
         me = identify_quietly(os.environ)
         adopt_store(me, default_store())
         dist.destroy_process_group()
     _make_single(module.PartialState())
+    return ended_group
 
 
 @cache

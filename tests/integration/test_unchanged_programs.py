@@ -146,9 +146,41 @@ def test_a_program_that_trains_in_another_way_gets_one_line(tmp_path, code, mess
     command = (*LAUNCH, "--launcher", "local", PYTHON, "other.py")
     done = subprocess.run(command, cwd=tmp_path, env=clean_environment(), capture_output=True, text=True, timeout=120)
     assert done.returncode == 2
-    heading, line = done.stderr.splitlines()
+    lines = [line for line in done.stderr.splitlines() if "torch/utils/_pytree.py" not in line]  # torchao's import
+    heading, line = lines
     assert heading.endswith("exited with status 2:")
     assert message in line
+
+
+ACCELERATES_CONNECTIONS = """
+import os, accelerate, psutil
+
+def sockets():
+    pairs = [(each.laddr, each.raddr) for each in psutil.Process().net_connections() if each.raddr]
+    return {pair for pair in pairs if int(os.environ["MASTER_PORT"]) not in (pair[0].port, pair[1].port)}
+
+accelerate.PartialState(cpu=True)
+accelerates = sockets()
+assert accelerates
+
+from pipeline.frontend.job import join_job
+from pipeline.frontend.options import resolve_options
+
+world = join_job(resolve_options({}, []))
+assert accelerates <= sockets()
+world.connect()
+assert accelerates.isdisjoint(sockets())
+world.close()
+print("checked")
+"""
+
+
+@thorough
+@pytest.mark.forkable(enabled=False)
+def test_accelerates_connections_stay_open_until_the_ranks_have_met_again(tmp_path):
+    """A slower rank may still be making them, and Gloo fails if its peer closes one."""
+    (tmp_path / "program.py").write_text(ACCELERATES_CONNECTIONS)
+    assert run_as_pods(tmp_path, PYTHON, "program.py").count("checked") == 2
 
 
 @pytest.mark.forkable(enabled=False)
