@@ -35,6 +35,8 @@ from heturun.agent.output import open_terminal, read_lines
 from heturun.agent.send_queue import SendQueue
 from pipeline.cluster.addresses import resolve
 from pipeline.cluster.hardware import cpu_limits
+from pipeline.cluster.hardware.nvidia import count_gpus
+from pipeline.cluster.malloc_tuning import malloc_variables
 from pipeline.cluster.process_tree import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHSIG, kill_orphans, prctl
 from pipeline.cluster.relay.client import connect_channel, local_gateway
 from pipeline.cluster.secure import channel as wire
@@ -228,7 +230,7 @@ class Agent:
     ) -> None:
         rank = int(spec["rank"])
         self.open.add(rank)
-        env = with_threads(_merged({**changes, **spec["env"]}))
+        env = with_host_defaults(_merged({**changes, **spec["env"]}))
         if "HETURUN_HELPER" in env:
             env.pop(STANDBY, None)
         reading_ends: dict[str, IO[bytes]] = {}
@@ -322,14 +324,15 @@ def _merged(changes: dict[str, str | None]) -> dict[str, str]:
     return {name: value for name, value in {**os.environ, **changes}.items() if value is not None}
 
 
-def with_threads(env: dict[str, str]) -> dict[str, str]:
-    """Return `env` with OMP_NUM_THREADS set to a worker's share of this host's cores, unless the user has set it.
+def with_host_defaults(env: dict[str, str]) -> dict[str, str]:
+    """Return `env` with the defaults that only this host knows: a worker's share of its cores, and malloc's tuning.
 
-    The agent does this because only the host knows its cores. Helpers such as the coordinator get one thread.
+    Helpers such as the coordinator get one thread.
     """
     workers = env.get("LOCAL_WORLD_SIZE")
     threads = 1 if workers is None else cpu_limits.threads_per_worker(int(workers))
-    return {"OMP_NUM_THREADS": str(threads), **env}
+    for_malloc = {} if count_gpus(env) else malloc_variables(env)
+    return {"OMP_NUM_THREADS": str(threads), **for_malloc, **env}
 
 
 def advertised_address(address: str | None, interface: str | None, connected: str) -> str:

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from heturun.agent.main import LOOPBACK, explain_spawn_error, with_threads
+from heturun.agent.main import LOOPBACK, explain_spawn_error, with_host_defaults
 from heturun.launch.backends.launchers import tied
 from heturun.launch.process_plan import is_outer_job_variable
 from heturun.replan.host.assignment import HostConfig, JobShape
@@ -71,7 +71,7 @@ def _lone_worker_environment(config: HostConfig, shape: JobShape) -> dict[str, s
     alone = {"MASTER_ADDR": LOOPBACK, "LOCAL_WORLD_SIZE": str(max(1, config.workers))}
     outer = {name: value for name, value in os.environ.items() if not is_outer_job_variable(name)}
     changed = {**outer, **plan.env, **plan.processes[0].env, **alone}
-    return with_threads({name: value for name, value in changed.items() if value is not None})
+    return with_host_defaults({name: value for name, value in changed.items() if value is not None})
 
 
 def _run(config: HostConfig, env: Mapping[str, str], log: Path) -> int:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from heturun.__main__ import main
-from heturun.agent.main import with_threads
+from heturun.agent.main import with_host_defaults
 from heturun.launch.cluster_config import Cluster, Node, load_cluster, this_machine
 from heturun.launch.events import Closed, Exited, Failed, JobEvent, Lost, Started
 from heturun.launch.hosts import num_gpus
@@ -323,9 +323,9 @@ def test_a_tracker_on_another_host_gets_its_variables_but_not_the_local_service(
 def test_a_workers_threads_are_its_share_of_the_cores_that_it_may_use() -> None:
     assert [share(8, inf, workers) for workers in (1, 2, 3, 8, 20)] == [8, 4, 2, 1, 1]
     assert [share(8, 4.0, 3), share(8, 2.5, 1), share(8, 0.5, 1)] == [1, 2, 1]
-    assert with_threads({"LOCAL_WORLD_SIZE": "1"})["OMP_NUM_THREADS"] == str(threads_per_worker(1))
-    assert with_threads({"LOCAL_WORLD_SIZE": "1", "OMP_NUM_THREADS": "7"})["OMP_NUM_THREADS"] == "7"
-    assert with_threads({})["OMP_NUM_THREADS"] == "1"  # the coordinator
+    assert with_host_defaults({"LOCAL_WORLD_SIZE": "1"})["OMP_NUM_THREADS"] == str(threads_per_worker(1))
+    assert with_host_defaults({"LOCAL_WORLD_SIZE": "1", "OMP_NUM_THREADS": "7"})["OMP_NUM_THREADS"] == "7"
+    assert with_host_defaults({})["OMP_NUM_THREADS"] == "1"  # the coordinator
 
 
 @pytest.mark.parametrize(("text", "cores"), [("150000 100000\n", 1.5), ("max 100000\n", inf), ("", inf)])
