@@ -601,7 +601,7 @@ class ElasticReplicas:
         event = "reopened" if self.owes_batches else "averaged"
         for section, mean in zip(sections, means, strict=True):
             if self.sync.at_sync_point != "keep":
-                section.health.after_round(mean)
+                section.health.after_round(mean, self.mixer.step)
             notes = {"section": section.endpoint.section, **section.sync.notes()}
             self._group.event_log.note_state(event, {"x": mean}, segment=self.segment, members=members, **notes)
         try:

@@ -148,8 +148,9 @@ class ReplicaHealth:
             if distance > ROUNDING * norm:  # else no update has changed the weights since the last round
                 self._speeds.append(distance / updates)
 
-    def after_round(self, x: Tensor) -> None:
-        """Note the weights that a round has agreed on."""
+    def after_round(self, x: Tensor, step: int) -> None:
+        """Note the weights that a round has agreed on, and the step from which this replica continues."""
+        self._step = step
         if self._client is not None:
             self._last = self.sample(x)
 
