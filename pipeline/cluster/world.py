@@ -589,6 +589,7 @@ class World:
         if has_groups:
             freeze_objects_in_forks()  # garbage may still hold a group, whose destructor would crash a loader process
         self._groups = []
+        self.ended_group = None
         stop_sharing_progress()
         self.store = self.job_group = self._pipeline_group = self._pipeline_store = self._rendezvous = None
         self._spans_job = self._connected = False
