@@ -27,9 +27,9 @@ def tested_range(library: str) -> str:
 
 @cache
 def warn_if_untested(library: str, version: str) -> None:
-    """Warn, once per process, about a version outside `TESTED_VERSIONS`."""
+    """Warn, once per process, about a version outside `TESTED_VERSIONS`, unless it only has a later patch number."""
     first, last = TESTED_VERSIONS[library]
-    if _minor_release(first) <= _minor_release(version) <= _minor_release(last):
+    if release_numbers(first) <= release_numbers(version) and release_numbers(version)[:2] <= release_numbers(last)[:2]:
         return
     if library == "torch":
         subject = "heturun"
@@ -73,5 +73,6 @@ def missing_name(library: str, name: str) -> UserError:
     )
 
 
-def _minor_release(version: str) -> list[int]:
-    return [int(number) for number in re.findall(r"\d+", version)[:2]]
+def release_numbers(version: str) -> list[int]:
+    """Return the major, minor and patch numbers of a version, as far as it has them."""
+    return [int(number) for number in re.findall(r"\d+", version)[:3]]

@@ -6,19 +6,15 @@ from itertools import cycle, islice
 from typing import Literal
 
 from pipeline.core.registry import RegistryEntry
+from pipeline.core.tested_versions import TESTED_VERSIONS
 from pipeline.placement import Device, Placement
 
 RESULT_MARK = "heturun-check "  # precedes the JSON in a line of output that is meant for the launcher
 MICROBATCHES = 2
 DUPLEX_SCENARIO = "channels-last"  # runs once more at the end, with --nccl-duplex
 # Library -> its oldest release that the scenarios work with, as in the extras of pyproject.toml.
-OLDEST_VERSIONS = {
-    "transformers": (5, 27),
-    "accelerate": (1, 16),
-    "peft": (0, 22),
-    "trl": (1, 21),
-    "bitsandbytes": (0, 51),
-}
+OLDEST_VERSIONS = {name: TESTED_VERSIONS[name][0] for name in ("transformers", "accelerate", "peft", "trl")}
+OLDEST_VERSIONS["bitsandbytes"] = "0.51"
 _TRAINER = ("transformers", "accelerate")
 _QLORA = ("accelerate", "peft", "bitsandbytes")
 

@@ -5,7 +5,7 @@ from itertools import chain, zip_longest
 
 from heturun.doctor.host_info import Inventory
 from heturun.launch.cluster_config import Cluster
-from pipeline.cluster.hardware.nvidia import parse_version
+from pipeline.core.tested_versions import release_numbers
 from pipeline.placement import Device, rcpu, rgpu
 from pipeline.selfcheck.scenarios import OLDEST_VERSIONS, Scenario
 
@@ -48,10 +48,9 @@ def why_not_tried(scenario: Scenario, devices: Sequence[Device], inventories: Ma
     for host, inventory in inventories.items():
         requirements = []
         for library in scenario.libraries:
-            installed = parse_version(inventory.versions.get(library))
-            major, minor = OLDEST_VERSIONS[library]
-            if installed is None or installed < (major, minor):
-                requirements.append(f"'{library}>={major}.{minor}'")
+            oldest = OLDEST_VERSIONS[library]
+            if release_numbers(inventory.versions.get(library, "")) < release_numbers(oldest):
+                requirements.append(f"'{library}>={oldest}'")
         if requirements:
             return f"on {host}, pip install {' '.join(requirements)}"
     return ""

@@ -20,6 +20,15 @@ def test_a_newer_torch_gets_one_warning(tmp_path, monkeypatch, version, count):
     assert [version in line for line in lines if "is tested with torch" in line] == [True] * count
 
 
+@pytest.mark.parametrize(("version", "count"), [("2.3.0", 1), ("2.3.1", 0), ("2.4.7", 0), ("2.5.0", 1)])
+def test_only_the_oldest_tested_release_has_a_lowest_patch_number(monkeypatch, version, count):
+    monkeypatch.setitem(TESTED_VERSIONS, "transformers", ("2.3.1", "2.4.1"))
+    warn_if_untested.cache_clear()
+    with logged_lines() as lines:
+        warn_if_untested("transformers", version)
+    assert len(lines) == count
+
+
 @pytest.mark.parametrize("has_adapters", [True, False])
 def test_a_newer_peft_gets_a_warning_if_the_model_has_adapters(monkeypatch, tmp_path, has_adapters):
     peft = pytest.importorskip("peft")

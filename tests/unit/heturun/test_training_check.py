@@ -44,8 +44,8 @@ def test_hosts_take_turns_within_the_limits_of_the_cluster_file():
 
 def test_the_oldest_versions_are_those_of_the_extras():
     project = (ROOT / "pyproject.toml").read_text()
-    for library, (major, minor) in OLDEST_VERSIONS.items():
-        assert f'"{library}>={major}.{minor}' in project
+    for library, version in OLDEST_VERSIONS.items():
+        assert f'"{library}>={version}"' in project
 
 
 @pytest.mark.parametrize(
@@ -187,7 +187,7 @@ def test_a_crash_after_the_last_scenario_is_a_failure(check):
 def test_a_missing_or_old_library_is_named_and_is_no_failure(check):
     has_passed, report, _ = check(Inventory(versions={"transformers": "5.2.0"}))
     assert has_passed
-    assert re.search("not tried +Trainer: resume .*pip install 'transformers>=5.27' 'accelerate>=1.16'", report)
+    assert re.search("not tried +Trainer: resume .*pip install 'transformers>=5.27.1' 'accelerate>=1.16'", report)
 
 
 @pytest.mark.parametrize("inventory", [None, Inventory(problem="the driver is too old")])
