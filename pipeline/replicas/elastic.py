@@ -458,6 +458,8 @@ class ElasticReplicas:
         if in_background:
             late_from = first if self.owes_batches else stop - NEAR_END * len(self._group.client.live)
         self._dispatcher.begin(self.segment, self.k, late_from=late_from)
+        for section in self._sections:
+            section.health.continue_from(self.mixer.step)
         self._first_unlogged = self.k
         self._is_at_sync_point = False
         return self.k, self._dispatcher
@@ -601,7 +603,7 @@ class ElasticReplicas:
         event = "reopened" if self.owes_batches else "averaged"
         for section, mean in zip(sections, means, strict=True):
             if self.sync.at_sync_point != "keep":
-                section.health.after_round(mean, self.mixer.step)
+                section.health.after_round(mean)
             notes = {"section": section.endpoint.section, **section.sync.notes()}
             self._group.event_log.note_state(event, {"x": mean}, segment=self.segment, members=members, **notes)
         try:

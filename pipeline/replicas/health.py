@@ -148,11 +148,14 @@ class ReplicaHealth:
             if distance > ROUNDING * norm:  # else no update has changed the weights since the last round
                 self._speeds.append(distance / updates)
 
-    def after_round(self, x: Tensor, step: int) -> None:
-        """Note the weights that a round has agreed on, and the step from which this replica continues."""
-        self._step = step
+    def after_round(self, x: Tensor) -> None:
+        """Note the weights that a round has agreed on."""
         if self._client is not None:
             self._last = self.sample(x)
+
+    def continue_from(self, step: int) -> None:
+        """Count the next round's updates from `step`, which need not follow this replica's last step."""
+        self._step = step
 
     def rejoined(self) -> None:
         """Forget the sample of the weights from before this replica rejoined."""

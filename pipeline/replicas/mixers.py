@@ -268,7 +268,7 @@ class Mixer:
         result = drive_generator(self._sync.mix(x, step, group, learning_rate=rate), context, guard=guard)
         if result is None or result is x:
             return
-        self._health.after_round(result, step)
+        self._health.after_round(result)
         members = context.stats.participants if group is None else group.members
         if blocks:
             self._result = result

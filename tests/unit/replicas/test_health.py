@@ -60,7 +60,7 @@ def test_jump_by_orders_of_magnitude_is_warned_of(noise: float, updates: int, wa
     with logged_lines() as lines:
         for step, size in [*((step, 1e-3) for step in range(1, 6)), (5 + updates, noise)]:
             health.before_round(mean + size * torch.randn(5000, generator=generator), step)
-            health.after_round(mean, step)
+            health.after_round(mean)
     assert [line.startswith("warning: after update 6, pipeline 1 is") for line in lines] == [True] * warns
 
 
@@ -71,8 +71,8 @@ def test_updates_count_from_the_common_step_of_a_sync_point(common_step: int, di
     with logged_lines() as lines:
         for step in (500, 1000, 1500):
             health.before_round(mean + 0.5, step)
-            health.after_round(mean, step)
-        health.after_round(mean, common_step)
+            health.after_round(mean)
+        health.continue_from(common_step)
         health.before_round(mean + distance, common_step + 500)
     assert len(lines) == warns
 
@@ -84,6 +84,6 @@ def test_rounds_with_unchanged_weights_do_not_set_the_usual_distance(steps: tupl
     with logged_lines() as lines:
         for step, distance in [*((step, 1e-7) for step in steps), (4, 0.5), (5, 0.5), (6, 500.0)]:
             health.before_round(mean + distance, step)
-            health.after_round(mean, step)
+            health.after_round(mean)
     (line,) = lines
     assert line.startswith("warning: after update 6, pipeline 1 is 1e+03 times as far")
