@@ -21,7 +21,7 @@ def test_a_newer_torch_gets_one_warning(tmp_path, monkeypatch, version, count):
 
 
 @pytest.mark.parametrize(("version", "count"), [("2.3.0", 1), ("2.3.1", 0), ("2.4.7", 0), ("2.5.0", 1)])
-def test_only_the_oldest_tested_release_has_a_lowest_patch_number(monkeypatch, version, count):
+def test_an_earlier_patch_release_gets_a_warning_and_a_later_one_does_not(monkeypatch, version, count):
     monkeypatch.setitem(TESTED_VERSIONS, "transformers", ("2.3.1", "2.4.1"))
     warn_if_untested.cache_clear()
     with logged_lines() as lines:

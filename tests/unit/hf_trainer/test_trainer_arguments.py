@@ -90,7 +90,7 @@ def test_split_batches_divides_the_batch_among_the_pipelines():
         checks.options_of(args, SimpleNamespace(num_pipelines=9))
 
 
-@pytest.mark.parametrize(("version", "count"), [("5.9.0", 1), ("5.27.0", 0), ("5.27.9", 0), ("5.100.0.dev0", 1)])
+@pytest.mark.parametrize(("version", "count"), [("5.9.0", 1), ("5.27.0", 1), ("5.27.9", 0), ("5.100.0.dev0", 1)])
 def test_an_untested_transformers_gets_one_warning(monkeypatch, version, count):
     warnings = []
     monkeypatch.setattr(tested_versions.logger, "warning", warnings.append)
