@@ -35,7 +35,7 @@ from heturun.agent.output import open_terminal, read_lines
 from heturun.agent.send_queue import SendQueue
 from pipeline.cluster.addresses import resolve
 from pipeline.cluster.hardware import cpu_limits
-from pipeline.cluster.hardware.nvidia import count_gpus
+from pipeline.cluster.hardware.gpus import count_gpus
 from pipeline.cluster.malloc_tuning import malloc_variables
 from pipeline.cluster.process_tree import PR_SET_CHILD_SUBREAPER, PR_SET_PDEATHSIG, kill_orphans, prctl
 from pipeline.cluster.relay.client import connect_channel, local_gateway
@@ -331,7 +331,9 @@ def with_host_defaults(env: dict[str, str]) -> dict[str, str]:
     """
     workers = env.get("LOCAL_WORLD_SIZE")
     threads = 1 if workers is None else cpu_limits.threads_per_worker(int(workers))
-    for_malloc = {} if count_gpus(env) else malloc_variables(env)
+    for_malloc = malloc_variables(env)
+    if for_malloc and count_gpus(env):  # a GPU's host makes many small allocations, which the cache speeds up
+        for_malloc = {}
     return {"OMP_NUM_THREADS": str(threads), **for_malloc, **env}
 
 

@@ -37,7 +37,7 @@ def malloc_variables(environment: Mapping[str, str]) -> dict[str, str]:
 
 
 def keep_freed_memory() -> bool:
-    """Make malloc keep freed memory for reuse. Return False without glibc or if MALLOC_* variables configure it."""
+    """Make malloc keep freed memory for reuse. Return False without glibc or if the user has configured it."""
     return _set_thresholds(MAX_HEAP_BLOCK_BYTES, MAX_KEPT_BYTES)
 
 
@@ -45,8 +45,8 @@ def keep_large_blocks(*, is_only_worker: bool) -> bool:
     """If `keep_freed_memory` is in effect, extend it to blocks of any size; return whether it was extended.
 
     A language model's logits and embedding gradients are such blocks, and mapping them anew takes a sixth of a step.
-    This suits training, which repeats its allocations, and not the start-up. If malloc caches padding, only a job's
-    sole worker keeps such blocks, since its heap hardly grows.
+    This suits training, which repeats its allocations, and not the start-up. Before glibc 2.39, it also needs the
+    thread's cache to be off, except in a job of one worker, whose heap hardly grows.
     """
     if _caches_padding(os.environ) and not is_only_worker:
         return False

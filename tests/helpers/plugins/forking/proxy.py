@@ -17,7 +17,7 @@ protocol = types.SimpleNamespace(**runpy.run_path(_PROTOCOL))
 SERVERS = 2
 NAME_PREFIX = "proxy-"  # of a proxy's process name; the pid of its script follows
 # Prefixes of the variables that the interpreter or a preloaded library reads once, when it is loaded.
-# GLIBC_TUNABLES is left out: only workers get it, and it changes no more than their memory.
+# GLIBC_TUNABLES is left out, since only the agent's children get it. A fork may thus take more memory than they do.
 READ_AT_IMPORT = (
     "PYTHON", "LD_", "MALLOC_", "LANG", "LC_", "TZ", "HOME", "XDG_", "OMP_", "MKL_", "OPENBLAS_", "TORCH_",
     "PYTORCH_", "HF_", "TRANSFORMERS_", "MPL", "NUMBA_",
