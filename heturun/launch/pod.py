@@ -28,6 +28,7 @@ from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
+from pipeline.cluster.malloc_tuning import malloc_variables
 from pipeline.cluster.secure import channel as wire
 from pipeline.cluster.secure.pending_connections import PendingConnections, raise_file_limit
 from pipeline.core.config.output import DEFAULT_GRACE_S
@@ -193,7 +194,7 @@ class Pod:
         for rank in options.ranks[self._index]:
             env = {"PYTHONUNBUFFERED": "1", "TORCH_CPP_LOG_LEVEL": "ERROR", "MASTER_PORT": str(STORE_PORT), **environ}
             env |= worker_environment(rank, options.ranks, self._index, master=master)
-            env |= {"HETURUN_REQUIRE_GPU": "1"} if rank in options.gpu_ranks else {}
+            env |= {"HETURUN_REQUIRE_GPU": "1"} if rank in options.gpu_ranks else malloc_variables(env)
             try:
                 worker = subprocess.Popen(
                     options.command,
