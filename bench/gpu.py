@@ -35,7 +35,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from pipeline.cluster.hardware.devices import configure_cuda
 from pipeline.core.config.training import ComputeConfig
 from pipeline.core.trace import Recorder
-from pipeline.loading.loader import InputSupply, TargetSupply
+from pipeline.loading.loader import TargetSupply, next_microbatch
 from pipeline.models import build_whole
 from pipeline.models.criterion import BertPretraining, Classification, Criterion
 from pipeline.models.layered import LayeredModel, build_blocks, tie
@@ -45,8 +45,9 @@ from pipeline.schedules.program import max_in_flight, program
 from pipeline.stage.build import make_stage, ties_of
 from pipeline.stage.cuda_timer import make_cuda_timer
 from pipeline.stage.executor import Executor
+from pipeline.stage.host_timer import HostTimer
 from pipeline.stage.optim.factory import make_optimizer
-from pipeline.stage.protocols import Hooks
+from pipeline.stage.protocols import StageFeed
 from pipeline.stage.stage import OptimizerFactory, Stage, StageOptions
 from pipeline.transport import WorkerId
 from pipeline.transport.host_staging import StagedTransport
@@ -206,46 +207,55 @@ def heturun_loop(
         in_flight=max_in_flight(plan, shape, stage),
         options=StageOptions(amp=torch.bfloat16, channels_last=True, compile=compiled),
     )  # fmt: skip
-    hooks = Hooks(learning_rate=lambda update: 1e-5)
-    supply(hooks, case, resident(case, device), device, parts)
-    executor = timed_executor(here, transport, hooks, device, position=stage, spec=shape, ties=tied)
+    feed = ResidentFeed(case, resident(case, device), device, parts)
+    executor = timed_executor(here, transport, device, position=stage, spec=shape, ties=tied)
     done = 0
 
     def run(batches: int) -> None:
         nonlocal done
-        executor.run(program(plan, shape, stage, range(done, done + batches * parts)))
+        executor.run(program(plan, shape, stage, range(done, done + batches * parts)), feed)
         transport.flush()
         done += batches * parts
 
     return run
 
 
-def supply(hooks: Hooks, case: Case, data: Sequence[Batch], device: torch.device, parts: int) -> None:
-    """Feed the resident batches endlessly, each as `parts` micro-batches."""
+class ResidentFeed(StageFeed):
+    """Feeds the resident batches endlessly, each as `parts` micro-batches."""
 
-    def feed(column: int) -> Iterator[tuple[int, Tensors]]:
-        chunks = [list(zip(*(tensor.chunk(parts) for tensor in pair[column]), strict=True)) for pair in data]
-        for number in count():
-            batch, part = divmod(number, parts)
-            yield number, chunks[batch % len(chunks)][part]
+    def __init__(self, case: Case, data: Sequence[Batch], device: torch.device, parts: int) -> None:
+        def column(index: int) -> Iterator[tuple[int, Tensors]]:
+            chunks = [list(zip(*(tensor.chunk(parts) for tensor in pair[index]), strict=True)) for pair in data]
+            for number in count():
+                batch, part = divmod(number, parts)
+                yield number, chunks[batch % len(chunks)][part]
 
-    hooks.inputs = InputSupply(feed(0))
-    hooks.targets = TargetSupply(feed(1), case.criterion, ends_update=lambda m: m % parts == parts - 1, device=device)
+        self._inputs = column(0)
+        self._targets = TargetSupply(
+            column(1), case.criterion, ends_update=lambda m: m % parts == parts - 1, device=device
+        )
+
+    def inputs(self, microbatch: int) -> Tensors:
+        return next_microbatch(self._inputs, microbatch)
+
+    def targets(self, microbatch: int) -> tuple[Tensors, Any]:
+        return self._targets(microbatch)
+
+    def learning_rate(self, microbatch: int) -> float:
+        return 1e-5
 
 
-def timed_executor(
-    stage: Stage, transport: Any, hooks: Hooks, device: torch.device, *, position: int, **options: Any
-) -> Executor:
+def timed_executor(stage: Stage, transport: Any, device: torch.device, *, position: int, **options: Any) -> Executor:
     """An executor that measures itself and collects metrics as in training."""
     recorder = Recorder(pipeline=0, stage=position, steps=4)
-    clock = None
-    if device.type == "cuda":
-        clock = make_cuda_timer(device, record=recorder.record, end_step=recorder.end_step)
-    else:
-        hooks.record = recorder.record
-    end_step = recorder.end_step if clock is None else clock.end_step
-    hooks.updated = lambda microbatch: (stage.take_sums(), end_step())
-    return Executor(stage, transport, position=position, hooks=hooks, clock=clock, **options)
+    make_timer = partial(make_cuda_timer, device) if device.type == "cuda" else HostTimer
+    timer = make_timer(record=recorder.record, end_step=recorder.end_step)
+
+    def after_update(microbatch: int) -> None:
+        stage.passes.take_sums()
+        timer.end_step()
+
+    return Executor(stage, transport, position=position, observers=[timer], after_update=after_update, **options)
 
 
 def pair_transport(backend: str, rank: int, device: torch.device) -> StagedTransport:

@@ -39,7 +39,7 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import max_in_flight, program
 from pipeline.stage.build import bounds, make_stage
 from pipeline.stage.executor import Executor
-from pipeline.stage.protocols import Hooks
+from pipeline.stage.protocols import StageFeed
 from pipeline.transport import WorkerId
 from pipeline.zoo import make_model
 
@@ -197,16 +197,21 @@ def heturun_pipeline(case: Case, name: str, rank: int, transport: Any) -> tuple[
         seed=0, criterion=MeanSquare(), in_flight=max_in_flight(schedule, shape, rank),
     )  # fmt: skip
     data = [case.inputs(n) for n in range(MICROBATCHES)]
-    hooks = Hooks(
-        inputs=lambda m: data[m % MICROBATCHES], targets=lambda m: ((), ()), learning_rate=lambda update: 1e-4
-    )
-    executor = Executor(stage, transport, position=rank, spec=shape, hooks=hooks)
+
+    class Feed(StageFeed):
+        def inputs(self, microbatch: int) -> Any:
+            return data[microbatch % MICROBATCHES]
+
+        def learning_rate(self, microbatch: int) -> float:
+            return 1e-4
+
+    executor = Executor(stage, transport, position=rank, spec=shape)
     position = 0
 
     def run(batches: int) -> None:
         nonlocal position
         feed = range(position, position + batches * MICROBATCHES)
-        executor.run(program(schedule, shape, rank, feed))
+        executor.run(program(schedule, shape, rank, feed), Feed())
         transport.flush()
         position += batches * MICROBATCHES
 

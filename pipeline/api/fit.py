@@ -309,7 +309,7 @@ class _FitHooks(RunHooks):
         share_run(worker)
         self.decisions = worker.plan.decisions
         if self.decisions.asked.export is not None:
-            worker.stage.model_state(strict=True)  # refuse now what the export could not store
+            worker.stage.state.model_state(strict=True)  # refuse now what the export could not store
         if self.module is not None:
             self.generation = Generation(self.module, worker)
         if worker.world.identity.threads and worker.world.pipeline == 0:

@@ -101,7 +101,7 @@ def restore(stage: Stage, origins: Mapping[str, Origin]) -> None:
     loaded = stage.origins.loaded
     layers = quantised_weights(stage)
     reader = BaseReader(stage.origins.source)
-    live = stage.model_state() | stage.borrowed_state()
+    live = stage.state.model_state() | stage.state.borrowed_state()
     for name, origin in origins.items():
         in_memory = loaded.get(name)
         layer = layers.get(name)

@@ -27,7 +27,7 @@ class DivergenceCheck:
         self._undefined = {name for name, value in largest.items() if math.isnan(value) and name in buffers}
 
     def must_be_finite(self) -> list[str]:
-        """Return the names, as in `Stage.model_state`, of the tensors that have diverged unless they are finite now."""
+        """Return the names, as in `model_state`, of the tensors that have diverged unless they are finite now."""
         buffers = buffer_names(self._stage.modules)
         other_buffers = {name for name in buffers if not name.endswith(STATISTICS)}
         may_be_infinite = self._infinite | other_buffers
@@ -43,7 +43,7 @@ class DivergenceCheck:
     def _changing(self) -> dict[str, Tensor]:
         """Return the tensors that training can change: buffers and trained parameters."""
         names = buffer_names(self._stage.modules) | {f"model.{name}" for name in self._stage.weights.slot_of}
-        return {name: tensor for name, tensor in self._stage.model_state().items() if name in names}
+        return {name: tensor for name, tensor in self._stage.state.model_state().items() if name in names}
 
 
 def _largest(tensor: Tensor) -> float:

@@ -301,15 +301,17 @@ def load_initial_weights(
         stored, line = check_initial_weights(model, source, partial=partial, evaluates=evaluates)
         derived = DerivedValues([]) if instance is None else _derived_values(instance.model, stored)
     before_copy()
-    homes = {} if stage is None else stage.homes()
+    homes = {} if stage is None else stage.state.homes()
     targets = {name.removeprefix("model."): tensor for name, tensor in live.items() if name not in homes}
     loaded = _copy(stored, targets, modules)
     with GENERATOR_LOCK:
         derived.update()
     if stage is not None:
-        stage.restore({f"model.{name}": reader.value() for name, reader in stored.items() if f"model.{name}" in homes})
+        stage.state.restore(
+            {f"model.{name}": reader.value() for name, reader in stored.items() if f"model.{name}" in homes}
+        )
         frozen = {name for name, _, parameter in parameter_refs(modules) if not parameter.requires_grad}
-        frozen |= {tie.owner_name for tie in stage.ties if tie.frozen}
+        frozen |= {tie.owner_name for tie in stage.tied.ties if tie.frozen}
         for name, record in loaded.items():
             if name in frozen and record.origin.source:
                 stage.origins.loaded[name] = record

@@ -33,8 +33,8 @@ ORIGIN = "._origin"  # name suffix of a frozen weight whose entry has its `Origi
 
 def stage_weights(stage: Stage, *, copy: bool = True) -> Weights:
     """Return the state that a stage owns: a copy on the CPU, or else views of the live tensors."""
-    live = {name.removeprefix("model."): tensor.detach() for name, tensor in stage.model_state().items()}
-    unset = [name for name, home in stage.homes().items() if home.is_unset]
+    live = {name.removeprefix("model."): tensor.detach() for name, tensor in stage.state.model_state().items()}
+    unset = [name for name, home in stage.state.homes().items() if home.is_unset]
     live |= {name.removeprefix("model.") + IS_NONE: torch.zeros(1, device="cpu") for name in unset}
     if copy:
         return _copied(live, stage)

@@ -65,7 +65,7 @@ class Generation:
         cut = worker.task.model
         if isinstance(cut, CutModel) and (for_forward or hasattr(model, "generate")):
             self._plan = cut.recipe.plan
-            self._borrowed = {id(loan.leaf) for loan in worker.stage.borrowed}
+            self._borrowed = {id(loan.leaf) for loan in worker.stage.tied.borrowed}
             if world.pipeline_group() is not None:
                 self._link = StageLink(world)
             elif not world.placement.is_rectangle:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, NamedTuple
 
 import torch
 from torch import Tensor
@@ -21,7 +21,6 @@ from pipeline.core.log import get_logger
 from pipeline.errors import DamagedSample, UserError
 from pipeline.loading.loader import Batch, Key, MicrobatchSampler, Samples, is_device_normalisable, place_of
 from pipeline.loading.own_split import read_example
-from pipeline.stage.protocols import Hooks
 from pipeline.transport.protocol import Transport
 
 logger = get_logger(__name__)
@@ -113,41 +112,27 @@ class DamageReports:
         if len(self.skipped.places) > self.limit:
             raise _too_many(self.limit, min(skipped.places))
 
-    def attach(
-        self, hooks: Hooks, inputs: Samples, targets: Samples, sampler: MicrobatchSampler, *, leaves_out: bool
-    ) -> None:
-        """Make `hooks`, which supply these samples as `WithStandIns`, report the damaged ones and agree on them."""
-        read_inputs = hooks.inputs
-        read_targets = hooks.targets
+    def report(
+        self, microbatch: int, batch: Batch, inputs: Samples, sampler: MicrobatchSampler, *, leaves_out: bool
+    ) -> Batch:
+        """On the first stage, report the damaged samples in a batch of `WithStandIns(inputs)`; return its inputs."""
+        distances = batch[-1]
+        self._send(microbatch, distances)
+        if not distances.any():
+            return batch[:-1]
+        self._name(inputs, sampler.keys(microbatch), distances)
+        return _undamaged_rows(batch[:-1], distances) if leaves_out else batch[:-1]
 
-        def reported_inputs(microbatch: int) -> Batch:
-            assert read_inputs is not None
-            batch = read_inputs(microbatch)
-            if not batch:  # an empty micro-batch, as the last stage knows
-                return batch
-            distances = batch[-1]
-            self._send(microbatch, distances)
-            if not distances.any():
-                return batch[:-1]
-            self._name(inputs, sampler.keys(microbatch), distances)
-            return _undamaged_rows(batch[:-1], distances) if leaves_out else batch[:-1]
-
-        def corrected_targets(microbatch: int) -> tuple[Batch, Any]:
-            assert read_targets is not None
-            batch, counts = read_targets(microbatch)
-            if not batch:
-                return batch, counts
-            distances = self._receive(microbatch)
-            if not distances.any():
-                return batch[:-1], counts
-            if leaves_out:
-                return _undamaged_rows(batch[:-1], distances), counts
-            return _with_stand_ins(batch[:-1], distances, targets, sampler.keys(microbatch)), counts
-
-        if read_inputs is not None:
-            hooks.inputs = reported_inputs
-        if read_targets is not None:
-            hooks.targets = corrected_targets
+    def correct(
+        self, microbatch: int, batch: Batch, targets: Samples, sampler: MicrobatchSampler, *, leaves_out: bool
+    ) -> Batch:
+        """On the last stage, return the targets in a batch of `WithStandIns(targets)` that match the report."""
+        distances = self._receive(microbatch)
+        if not distances.any():
+            return batch[:-1]
+        if leaves_out:
+            return _undamaged_rows(batch[:-1], distances)
+        return _with_stand_ins(batch[:-1], distances, targets, sampler.keys(microbatch))
 
     def _send(self, microbatch: int, distances: Tensor) -> None:
         if self._last_worker:

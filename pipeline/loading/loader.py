@@ -8,8 +8,9 @@
 A sample is addressed by the key (epoch, index) and depends on nothing else, so workers can prefetch across epochs. Only
 where a program may change its data set does each epoch get new workers, as under torch's DataLoader.
 
-`InputSupply` and `TargetSupply` serve the executor's LOAD actions on the first and the last stage. Built-in labels have
-a feed of their own on the last stage. A user's labels are read with the inputs, and sent there (`sent_targets.py`).
+`next_microbatch` and `TargetSupply` serve the executor's LOAD actions on the first and the last stage. Built-in labels
+have a feed of their own on the last stage. A user's labels are read with the inputs, and sent there
+(`sent_targets.py`).
 """
 
 import multiprocessing
@@ -642,16 +643,11 @@ def _received(loaded: Any, *, pin_memory: bool, copies: bool) -> Batch | _ReadEr
 Feed = Iterator[tuple[int, Tensors]]
 
 
-class InputSupply:
-    """Returns the feed's micro-batches, which must be requested in order."""
-
-    def __init__(self, feed: Feed) -> None:
-        self._feed = feed
-
-    def __call__(self, microbatch: int) -> Tensors:
-        number, tensors = next(self._feed)
-        assert number == microbatch, f"the feed is at micro-batch {number}, but the schedule is at {microbatch}"
-        return tensors
+def next_microbatch(feed: Feed, microbatch: int) -> Tensors:
+    """Return a feed's next micro-batch, which must be the one with this number."""
+    number, tensors = next(feed)
+    assert number == microbatch, f"the feed is at micro-batch {number}, but the schedule is at {microbatch}"
+    return tensors
 
 
 class TargetSupply:

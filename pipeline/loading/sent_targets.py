@@ -15,7 +15,7 @@ import tempfile
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import IO, NamedTuple
 
 import torch
@@ -235,3 +235,21 @@ def _unpacked(message: Tensors, *, pin_memory: bool) -> Sequence[Batch]:
     typed = [column.view(dtype_named(name)) for column, name in zip(columns, dtypes, strict=True)]
     parts = [torch.split(column, sizes) for column in typed]
     return [tuple(part[number] for part in parts) if size else () for number, size in enumerate(sizes)]
+
+
+@dataclass
+class StageFeeds:
+    """A worker's feeds: inputs if it has the first stage, and targets if it has the last.
+
+    Attributes:
+        sent: set on a first stage that sends the targets to the last.
+    """
+
+    inputs: Feed = field(default_factory=lambda: iter(()))
+    targets: Feed = field(default_factory=lambda: iter(()))
+    sent: SentTargets | None = None
+
+    def confirm(self, microbatch: int) -> None:
+        """Note that the last stage has processed a micro-batch."""
+        if self.sent is not None:
+            self.sent.confirm(microbatch)

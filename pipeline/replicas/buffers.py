@@ -116,9 +116,10 @@ class SharedBuffers:
         return True
 
     def _homes(self) -> dict[str, Home]:
+        holder = self._part.state if isinstance(self._part, Stage) else self._part
         return {
             name: home
-            for name, home in self._part.homes().items()
+            for name, home in holder.homes().items()
             if not home.is_statistic and (home.is_persistent or self._is_cut)
         }
 
@@ -144,7 +145,7 @@ class SharedBuffers:
             if leader[name] is not None:
                 dtype, shape, _ = leader[name]
                 values[name] = part.view(dtype_named(dtype))[: math.prod(shape)].view(shape)
-        self._stage.restore(values)
+        self._stage.state.restore(values)
 
 
 def _compare(mine: Description, group: dist.ProcessGroup) -> list[Description]:

@@ -86,7 +86,7 @@ class StageVector:
         buffers: bool = False,
     ) -> None:
         self._stage = stage
-        optimizer = stage.optimizer
+        optimizer = stage.updater.optimizer
         self._stashed: Callable[[], list[Tensor]] = (
             optimizer.kept if gradients and isinstance(optimizer, GradientStash) else list
         )
@@ -119,7 +119,7 @@ class StageVector:
 
     def _make_writable(self) -> bool:
         """Prepare the weights for a change, and return whether they hold a mask."""
-        self._stage.make_writable()
+        self._stage.updater.make_writable()
         return bool(self._masks)
 
     @torch.no_grad()
@@ -159,7 +159,7 @@ class StageVector:
     @property
     def held_bytes(self) -> int:
         """The GPU memory that the whole stage's training holds, as `HeldMemory` measures it."""
-        return self._stage.held_memory.most_bytes
+        return self._stage.updater.held_memory.most_bytes
 
     def read(self) -> Tensor:
         """Return a copy of the vector, (n,)."""
@@ -185,7 +185,9 @@ class StageVector:
             if name is None:
                 live.copy_(part.view_as(live))
             else:
-                occasion = int(part.view(torch.int32).sum(dtype=torch.int32)) if alike else self._stage.update_seed
+                occasion = (
+                    int(part.view(torch.int32).sum(dtype=torch.int32)) if alike else self._stage.updater.update_seed
+                )
                 round_into(live, part, rounding_seed(name, occasion))
         self._saturate()
 
@@ -196,10 +198,10 @@ class StageVector:
         Args:
             wait: blocks until the given number of elements of `x` have arrived.
         """
-        self._stage.make_writable()
+        self._stage.updater.make_writable()
         weights = self._stage.weights
         (flat,) = weights.newest.flats.values()
-        seed = self._stage.update_seed
+        seed = self._stage.updater.update_seed
 
         def replace(slots: Collection[int]) -> None:
             for slot in (weights.slots[number] for number in slots):
@@ -248,7 +250,9 @@ class StageVector:
             if slot.dtype == flat.dtype and start < stop:
                 live = flat[start:stop]
                 values = delta[start - span.start : stop - span.start] + live
-                round_into(live, values, rounding_seed(slot.name, self._stage.update_seed), start=start - slot.offset)
+                round_into(
+                    live, values, rounding_seed(slot.name, self._stage.updater.update_seed), start=start - slot.offset
+                )
 
     @torch.no_grad()
     def views(self, span: slice) -> list[Tensor]:
@@ -295,10 +299,10 @@ class StageVector:
         """Add `delta`, which is laid out as by `read_parts`; one part at a time is moved to the weights' device."""
         if not parts:
             return
-        self._stage.make_writable()
+        self._stage.updater.make_writable()
         deltas = torch.split(delta, [part.shape.numel() for part in parts])
         for part, (live, start), values in zip(parts, self._live_parts(parts), deltas, strict=True):
-            seed = rounding_seed(part.name, self._stage.update_seed)
+            seed = rounding_seed(part.name, self._stage.updater.update_seed)
             round_into(live, values.to(live.device) + live, seed, start=start)
 
     def _live_parts(self, parts: Sequence[Part]) -> Iterator[tuple[Tensor, int]]:
@@ -339,7 +343,7 @@ class StageVector:
 
     def unused(self) -> list[Part]:
         """Return the parameters that got no gradient in the last update, if parameter servers make the updates."""
-        optimizer = self._stage.optimizer
+        optimizer = self._stage.updater.optimizer
         if not isinstance(optimizer, GradientStash) or not optimizer.unused:
             return []
         names = {slot.name for slot in self._stage.weights.slots if (slot.dtype, slot.offset) in optimizer.unused}
@@ -370,7 +374,7 @@ class StageVector:
     def _optimizer_state(self) -> list[tuple[str, Tensor]]:
         """Return (key, momentum) pairs, with zeros for a parameter that was not used here yet, but maybe elsewhere."""
         every_leaf = self._stage.weights.newest.leaves
-        states = self._stage.optimizer_states
+        states = self._stage.updater.optimizer_states
         leaves = [every_leaf[number] for number in self.slot_numbers]
         by_slot = [keyed_momenta(states[number], every_leaf[number]) for number in self.slot_numbers]
         longest = max(by_slot, key=len, default=[])

@@ -51,7 +51,7 @@ class ResetMomentum(KeepMomentum):
 
     @override
     def mixed(self, learning_rate: float) -> None:
-        self._stage.reset_momentum(self._slots)
+        self._stage.updater.reset_momentum(self._slots)
 
 
 class QuasiGlobalMomentum:
@@ -67,7 +67,7 @@ class QuasiGlobalMomentum:
     @torch.no_grad()
     def before(self) -> None:
         self._vector.read_into(self._x)
-        states = self._stage.optimizer_states
+        states = self._stage.updater.optimizer_states
         buffers = [states[number].get(BUFFER) for number in self._vector.slot_numbers]
         self._m = [None if m is None else m.clone() for m in buffers]
 
@@ -77,7 +77,7 @@ class QuasiGlobalMomentum:
             return  # the weights have not moved
         direction = self._vector.parameters((self._x - self._vector.flat_weights()).div_(learning_rate))
         slots = self._stage.weights.slots
-        states = self._stage.optimizer_states
+        states = self._stage.updater.optimizer_states
         for number, m in zip(self._vector.slot_numbers, self._m, strict=True):
             slot = slots[number]
             state = states[number]
@@ -102,7 +102,7 @@ class DecayFirstReducer:
         """Add the decay, then reduce. Locally unused parameters get it too: another replica may have used them."""
         weights = self._stage.weights
         everywhere = self._stage.options.decay_norm_and_bias
-        decay = self._weight_decay * self._stage.scaler.scale  # the gradients are still scaled
+        decay = self._weight_decay * self._stage.updater.scaler.scale  # the gradients are still scaled
         unused = set()
         for index, (gradient, leaf) in enumerate(zip(weights.gradients, weights.newest.leaves, strict=True)):
             if everywhere or leaf.dim() > 1:

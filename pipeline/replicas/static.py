@@ -265,14 +265,14 @@ class StaticReplicas:
         by_address = {buffer.data_ptr(): column for buffer, column in zip(buffers, columns, strict=True)}
         return {
             name: by_address[live.data_ptr()].reshape(self._pipelines, *live.shape).clone()
-            for name, live in self._stage.model_state().items()
+            for name, live in self._stage.state.model_state().items()
             if live.numel() and live.data_ptr() in by_address
         }
 
     @torch.no_grad()
     def restore_statistics(self, unaveraged: Mapping[str, Tensor]) -> None:
         """Replace this replica's running statistics by its rows of `unaveraged`."""
-        live = self._stage.model_state() if unaveraged else {}
+        live = self._stage.state.model_state() if unaveraged else {}
         for name, rows in unaveraged.items():
             live[name].copy_(rows[self._collectives.world.pipeline])
 

@@ -23,6 +23,7 @@ from pipeline.transport.protocol import Tensors
 class InFlight:
     """A micro-batch between forward and backward."""
 
+    name: int  # the number that seeds its forward
     inputs: Tensors
     outputs: Tensors  # outputs with their graph; empty while they wait to be recomputed
     version: Version

@@ -20,11 +20,12 @@ from collections.abc import Callable
 from functools import partial
 from statistics import median_low
 from time import perf_counter
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, override
 
 import torch
 
-from pipeline.core.actions import Action, Handlers, Op
+from pipeline.core.actions import Action, Op
+from pipeline.core.observers import Observer
 from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 
 FIRST_TIMED_STEPS = 16  # always timed at a program's start, while the pipeline fills and kernels are selected
@@ -82,7 +83,7 @@ class _BackwardTimes:
         self._forwards_s.clear()
 
 
-class CudaTimer:
+class CudaTimer(Observer):
     """Passes each action's device span to `record` once it is complete, and sums the compute time.
 
     Args:
@@ -137,6 +138,7 @@ class CudaTimer:
         self._exchanges_s = 0.0  # spans of NCCL's exchanges, which count towards the next action's recent span
         self._recent_spans_s = defaultdict[tuple[Op, int | None], tuple[float, ...]](tuple)  # by operation and stage
 
+    @override
     def begin(self) -> None:
         """Realign the device's clock with the host's, so that idle time is not counted in the next span.
 
@@ -151,25 +153,20 @@ class CudaTimer:
             self._is_recorded = True
         self._steps_before_program = self._steps
 
-    def timed(self, handlers: Handlers) -> Handlers:
-        """Return the handlers, wrapped to record an event after each action of a timed step."""
-        return {op: self._timed(handler) for op, handler in handlers.items()}
-
-    def _timed(self, handler: Callable[[Action], object]) -> Callable[[Action], object]:
-        def act(action: Action) -> None:
-            handler(action)
-            # Only a timeline is worth the events of NCCL's exchanges; otherwise they join the next action's span.
-            if not self._untimed_steps and (self._is_recorded or not action.op.traits.is_exchange):
-                event = self._stamp()
-                take = partial(self._take, action, event, is_recorded=self._is_recorded, is_reducing=self._is_reducing)
-                self._waiting.append((event, take))
-                self._unfinished.append(action)
-                if action.op is Op.FORWARD:  # `queued_s` needs recent spans also within a long step
-                    self._collect()
-                if action.op is Op.OPEN_REDUCE:
-                    self._is_reducing = self._reduces_early()
-
-        return act
+    @override
+    def after(self, action: Action) -> None:
+        """Record an event after an action of a timed step."""
+        # Only a timeline is worth the events of NCCL's exchanges; otherwise they join the next action's span.
+        if self._untimed_steps or (action.op.traits.is_exchange and not self._is_recorded):
+            return
+        event = self._stamp()
+        take = partial(self._take, action, event, is_recorded=self._is_recorded, is_reducing=self._is_reducing)
+        self._waiting.append((event, take))
+        self._unfinished.append(action)
+        if action.op is Op.FORWARD:  # `queued_s` needs recent spans also within a long step
+            self._collect()
+        if action.op is Op.OPEN_REDUCE:
+            self._is_reducing = self._reduces_early()
 
     def end_step(self, *, records_next: bool = True) -> None:
         """Mark the end of a step after the work queued so far, and collect the completed spans.

@@ -3,16 +3,20 @@
 It makes no decisions: `schedules/program.py` fixes the order, `Stage` does the computing, and the transport moves the
 tensors. The program is read a few actions ahead, so that receives can be posted early.
 
-    Executor.run -> Op.FORWARD   -> Stage.forward
+    Executor.run -> Op.LOAD      -> StageFeed.inputs      and targets
+                    Op.FORWARD   -> Stage.forward
                     Op.BACKWARD  -> Stage.backward        or its halves, backward_inputs and backward_weights
                     Op.REDUCE    -> Reducer.finish        gradients of the replicas
                     Op.UPDATE    -> Stage.update -> optimizer.step()
                     Op.MIX       -> WeightMixer.mix       weights of the replicas
+
+Whatever only times or delays actions is an `Observer` (`core/observers.py`).
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from math import inf
 from time import perf_counter
 from typing import Any
@@ -21,26 +25,25 @@ import torch
 
 from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.frame_stack import with_room_for_callees
+from pipeline.core.observers import Observer, by_op
 from pipeline.core.progress import SlowPasses
 from pipeline.models.labels import LateChecks
 from pipeline.schedules.orders import Program
 from pipeline.schedules.passes import with_late_rounds
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.buffers import make_buffers
-from pipeline.stage.cuda_timer import CudaTimer
 from pipeline.stage.flight_recorder import FlightRecorder
 from pipeline.stage.lagged_norm import LaggedNorm, exact_sum
 from pipeline.stage.profiler_ranges import profiler_range
-from pipeline.stage.protocols import HandBack, Hooks, NoMixer, NoReducer, Reducer, WeightMixer
-from pipeline.stage.run_ahead import RunAheadLimit
+from pipeline.stage.protocols import HandBack, NoMixer, NoReducer, Reducer, StageFeed, WeightMixer
 from pipeline.stage.stage import Stage
 from pipeline.stage.tied_weights import BorrowedParameter, Tie, links_of
-from pipeline.stage.update_pace import UpdatePace
 from pipeline.torch_internals import is_profiling
 from pipeline.transport.protocol import Tensors, Transport
 
 LOOK_AHEAD = 6  # receives are posted this many actions ahead
-_COMPUTING = frozenset(op for op in Op if op.traits.computes)
+_MAY_BE_SLOW = frozenset(op for op in Op if op.traits.computes or op is Op.LOAD)
+_UPDATING = frozenset({Op.NORM, Op.SEND_NORM, Op.RECV_NORM, Op.UPDATE})
 _POSTED = frozenset(op for op in Op if op.traits.receives and op.traits.hop)  # receives that are posted ahead
 
 
@@ -52,21 +55,18 @@ def look_ahead_for(workers: int) -> int:
 class Executor:
     """Runs programs for worker `position` of the pipeline that `spec` describes.
 
-    `run` is the entry point, `_run` the loop, and `_handlers` maps each operation to its method. Only the first five
-    arguments are needed for a plain pipeline on CPUs.
+    `run` is the entry point, `_run` the loop, and `handlers` maps each operation to its method. Only the first four
+    arguments are needed for a plain pipeline.
 
     Args:
         reducer: averages gradients with other replicas.
         ties: the parameters that this worker shares with other workers of its pipeline.
         mixer: mixes weights with other replicas.
         guard: held while weights or optimiser state change, so that other threads can copy them safely.
-        wrap: replaces the handlers for training, for example to emulate a straggler.
+        observers: act around the actions, the first of them outermost.
+        after_update: is called after each update, with its last micro-batch.
         look_ahead: how many actions a program is read ahead.
-        clock: times actions on a GPU, and records them in place of `hooks.record`.
-        run_ahead: limits how many forwards are queued on a GPU, in training and in validation.
-        pace: delays each update until the GPU nearly needs it.
         late_checks: lets a forward on a GPU check its labels without waiting for the result.
-        before_exchange: is called with the peer, before transfers under NCCL are queued.
         timeout_s: how long other ranks wait for this one. A first slow pass or load restarts their timeout.
     """
 
@@ -77,55 +77,39 @@ class Executor:
         *,
         position: int,
         spec: PipelineSpec,
-        hooks: Hooks,
         reducer: Reducer | None = None,
         ties: Sequence[Tie] = (),
         mixer: WeightMixer | None = None,
         guard: AbstractContextManager[Any] | None = None,
-        wrap: Callable[[Handlers], Handlers] | None = None,
+        observers: Sequence[Observer] = (),
+        after_update: Callable[[int], object] = lambda microbatch: None,
         look_ahead: int = LOOK_AHEAD,
-        clock: CudaTimer | None = None,
-        run_ahead: RunAheadLimit | None = None,
-        pace: UpdatePace | None = None,
         late_checks: LateChecks | None = None,
-        before_exchange: Callable[[int], object] = lambda peer: None,
         timeout_s: float = inf,
     ) -> None:
         self.stage = stage
         self.transport = transport
-        self.hooks = hooks
         self.position = position
         self.workers = spec.workers
         self.reducer = reducer or NoReducer()
         self.mixer = mixer or NoMixer()
+        self.observers = list(observers)
+        self.handlers = self._handlers()
+        self.flight_recorder = FlightRecorder(position, spec)
+        self.lagged_norm = LaggedNorm(stage, transport, position=position, workers=spec.workers)
+        self._after_update = after_update
         self._links = spec.links
         self._tied_names = _names_by_link(ties, spec)
         self._guard = guard or nullcontext()
         self._look_ahead = look_ahead
         self._ordered = spec.ordered
         self._ends_update = spec.ends_update
-        self._before_exchange = before_exchange
         self._buffers = make_buffers(position, spec)
-        self.flight_recorder = FlightRecorder(position, spec)
-        self.lagged_norm = LaggedNorm(stage, transport, position=position, workers=spec.workers)
+        self._feed = StageFeed()  # that of the running program
         self._apply_update = True
         self._empty: set[tuple[int, int | None]] = set()  # (micro-batch, stage) of the empty micro-batches in flight
-        self._clock = clock
-        self._pace = pace
-        self._checking_labels: Callable[[], AbstractContextManager[None]] = nullcontext
-        if late_checks is not None:
-            self._checking_labels = late_checks.collecting
-        self._busy_s = 0.0
+        self._late_checks = late_checks
         self._slow_passes = SlowPasses(timeout_s)
-        handlers = self._handlers()
-        self._evaluation = handlers | {Op.FORWARD: self._evaluate, Op.BACKWARD: self._acknowledge}
-        if pace is not None:
-            handlers = pace.wrap(handlers)
-        training = handlers if wrap is None else wrap(handlers)
-        self._training = training if clock is None else clock.timed(training)
-        if run_ahead is not None:
-            self._training = run_ahead.wrap(self._training)
-            self._evaluation = run_ahead.wrap(self._evaluation)
 
     def _handlers(self) -> Handlers:
         return {
@@ -143,12 +127,12 @@ class Executor:
             Op.NORM: self._norm,
             Op.SEND_NORM: self._send_norm,
             Op.RECV_NORM: lambda action: self.lagged_norm.receive(action.microbatch),
-            Op.KEEP_WEIGHTS: lambda action: self.stage.keep_weights(),
+            Op.KEEP_WEIGHTS: lambda action: self.stage.updater.keep_weights(),
             Op.PREDICT_WEIGHTS: self._predict_weights,
-            Op.DROP_WEIGHTS: lambda action: self.stage.drop_weights(),
+            Op.DROP_WEIGHTS: lambda action: self.stage.updater.drop_weights(),
             Op.UPDATE: self._update,
             Op.PACE: lambda action: self.mixer.wait_for_staleness(action.microbatch),
-            Op.JOIN: lambda action: self.mixer.request(self._learning_rate(action.microbatch)),
+            Op.JOIN: lambda action: self.mixer.request(self._feed.learning_rate(action.microbatch)),
             Op.WAIT: lambda action: self.mixer.wait(),
             Op.MIX: lambda action: self.mixer.mix(),
             Op.SEND_TIED_GRADIENT: self._send_tied_gradient,
@@ -158,7 +142,9 @@ class Executor:
             **{op: self._exchange for op in Op if op.traits.is_exchange},
         }
 
-    def run(self, program: Program, hand_back: HandBack | None = None, *, spec: PipelineSpec | None = None) -> None:
+    def run(
+        self, program: Program, feed: StageFeed, hand_back: HandBack | None = None, *, spec: PipelineSpec | None = None
+    ) -> None:
         """Run a training program to its end. Work that `hand_back` skips sends empty messages, and makes no update.
 
         Args:
@@ -169,84 +155,77 @@ class Executor:
         """
         if spec is not None:
             self._ends_update = spec.ends_update
-        self.stage.forget_steps()
-        if self._clock is not None:
-            self._clock.begin()
-        if self._pace is not None:
-            self._pace.begin()
+        self.stage.updater.forget_steps()
+        for observer in self.observers:
+            observer.begin()
         if self.mixer.overlaps:
             program = with_late_rounds(program)
-        handlers = self._training if hand_back is None else self._handing_back(hand_back)
-        with self._checking_labels():
-            self._run(program, handlers)
+        with self._feeding(feed):
+            self._run(program, self.handlers, self.observers, hand_back)
 
-    @property
-    def busy_s(self) -> float:
-        """Seconds of training spent in forwards, backwards and updates so far; device time on a GPU."""
-        return self._busy_s if self._clock is None else self._clock.busy_s()
+    def evaluate(self, programs: Iterable[Program], feed: StageFeed) -> dict[str, float]:
+        """Run forward-only programs in turn; return the criterion's sums on the last stage, and {} elsewhere.
 
-    def evaluate(self, program: Program) -> dict[str, float]:
-        """Run a forward-only program; return the criterion's sums on the last stage, and {} elsewhere."""
-        return self.evaluate_parts([program])
-
-    def evaluate_parts(self, programs: Iterable[Program]) -> dict[str, float]:
-        """Like `evaluate`, for several programs in turn; each program is requested when the previous one has ended."""
+        Each program is requested when the previous one has ended.
+        """
+        passes = self.stage.passes
+        handlers = self.handlers | {Op.FORWARD: self._evaluate, Op.BACKWARD: self._acknowledge}
+        observers = [observer for observer in self.observers if observer.observes_validation]
+        training_sums = passes.take_sums()
         self.stage.train(False)
-        training_sums = self.stage.take_sums()
-        busy_s = self._busy_s
         try:
-            with self._checking_labels():
+            with self._feeding(feed):
                 for program in programs:
-                    self._run(program, self._evaluation)
+                    self._run(program, handlers, observers, None)
         finally:
             self.stage.train(True)
-            self._busy_s = busy_s
-        sums = self.stage.take_sums()
-        self.stage.restore_sums(training_sums)
+        sums = passes.take_sums()
+        passes.restore_sums(training_sums)
         return {key: float(value) for key, value in sums.items()}
 
+    @contextmanager
+    def _feeding(self, feed: StageFeed) -> Iterator[None]:
+        self._feed = feed
+        try:
+            with nullcontext() if self._late_checks is None else self._late_checks.collecting():
+                yield
+        finally:
+            self._feed = StageFeed()  # a feed may keep loader processes alive
+
     @with_room_for_callees
-    def _run(self, program: Program, handlers: Handlers) -> None:
-        record = self.hooks.record
-        updated = self.hooks.updated
-        update = Op.UPDATE
-        begin = self.flight_recorder.started.append
-        slow_s = self._slow_passes.slow_s
+    def _run(
+        self, program: Program, handlers: Handlers, observers: Sequence[Observer], hand_back: HandBack | None
+    ) -> None:
+        observers_of = by_op(observers)
+        started = self.flight_recorder.started
         # Under NCCL, reading ahead may wait for a batch index that the first stage sends only after an exchange.
         actions = program if self._ordered else self._post_receives(program)
         for action in actions:
             op = action.op
             start = perf_counter()
-            begin((action, start))
-            if is_profiling():
-                with profiler_range(op.name.lower()):
-                    handlers[op](action)
+            started.append((action, start))
+            if hand_back is not None and self._is_handed_back(action, hand_back):
+                self._skip(action)
             else:
-                handlers[op](action)
-            end = perf_counter()
-            if end - start > slow_s and (op in _COMPUTING or op is Op.LOAD):
-                self._slow_passes.finished((op, action.stage, handlers is self._evaluation))
-            if op in _COMPUTING:
-                start = self._after_waiting(action, start)
-                self._busy_s += end - start
-            if record is not None:
-                record(action, start, end)
-            if op is update and updated is not None:
-                updated(action.microbatch)
-        begin((None, perf_counter()))
+                for observer in observers_of[op]:
+                    observer.before(action)
+                if is_profiling():
+                    with profiler_range(op.name.lower()):
+                        handlers[op](action)
+                else:
+                    handlers[op](action)
+                for observer in reversed(observers_of[op]):
+                    observer.after(action)
+            if op in _MAY_BE_SLOW and perf_counter() - start > self._slow_passes.slow_s:
+                self._slow_passes.finished((op, action.stage, handlers is not self.handlers))
+            if op is Op.UPDATE:
+                self._after_update(action.microbatch)
+        started.append((None, perf_counter()))
         assert not self.pending(), f"micro-batches were left unconsumed: {self.pending()}"
-
-    def _after_waiting(self, action: Action, start: float) -> float:
-        """Return an action's start time without its wait for weights, which is recorded as a separate span."""
-        waited_s = self.stage.waited_s
-        self.stage.waited_s = 0.0
-        if waited_s and self.hooks.record is not None:
-            self.hooks.record(action._replace(op=Op.PACE), start, start + waited_s)
-        return start + waited_s
 
     def pending(self) -> dict[str, list[int]]:
         """Return the micro-batches that are still buffered or in flight; {} between two programs."""
-        in_flight = self.stage.in_flight
+        in_flight = self.stage.passes.in_flight
         buffered = {name: numbers for buffers in self._buffers.values() for name, numbers in buffers.pending().items()}
         return buffered | ({"in flight": in_flight} if in_flight else {})
 
@@ -263,64 +242,44 @@ class Executor:
                 yield ahead.popleft()
         yield from ahead
 
-    def _handing_back(self, hand_back: HandBack) -> Handlers:
-        """Return training handlers that ask `hand_back` first. Injected slowdowns do not apply to skipped work."""
-        usual = self._training
+    # --- a job that must stop at once
 
-        def forward(action: Action) -> None:
-            op, microbatch, stage = action
-            buffers = self._buffers[stage]
-            is_empty = self.hooks.is_empty
-            if not buffers.inputs[microbatch] and not (is_empty is not None and is_empty(microbatch)):
-                hand_back.inputs_are_missing(microbatch, stage)
-            if hand_back.skips_pass(microbatch, stage):
-                self._forward(action, is_skipped=True)
-            else:
-                usual[op](action)
+    def _is_handed_back(self, action: Action, hand_back: HandBack) -> bool:
+        op, microbatch, stage = action
+        if op is Op.FORWARD and not self._buffers[stage].inputs[microbatch] and not self._feed.is_empty(microbatch):
+            hand_back.inputs_are_missing(microbatch, stage)
+        if op.traits.slowed:
+            return hand_back.skips_pass(microbatch, stage)
+        return op in _UPDATING and hand_back.skips_update(microbatch)
 
-        def backward(action: Action) -> None:
-            op, microbatch, stage = action
-            if not hand_back.skips_pass(microbatch, stage):
-                usual[op](action)
-                return
-            if (microbatch, stage) not in self._empty:
-                self.stage.abandon(microbatch, chunk=self._buffers[stage].chunk)
-                self._empty.add((microbatch, stage))
-            if op is Op.BACKWARD_WEIGHTS:
-                self._backward_weights(action)
-            else:
-                self._backward(action)
-
-        def part_of_update(action: Action) -> None:
-            if not hand_back.skips_update(action.microbatch):
-                usual[action.op](action)
-            elif action.op is Op.UPDATE:
-                self.stage.abandon_update()
-                self.mixer.updated()
-
-        return {
-            **usual,
-            Op.FORWARD: forward,
-            **dict.fromkeys((Op.BACKWARD, Op.BACKWARD_INPUTS, Op.BACKWARD_WEIGHTS), backward),
-            **dict.fromkeys((Op.NORM, Op.SEND_NORM, Op.RECV_NORM, Op.UPDATE), part_of_update),
-        }
+    def _skip(self, action: Action) -> None:
+        """Treat a pass's micro-batch as empty, or discard the gradients in place of an update."""
+        op, microbatch, stage = action
+        if op.traits.slowed:
+            if op is not Op.FORWARD and (microbatch, stage) not in self._empty:
+                self.stage.passes.abandon(microbatch, self._buffers[stage].chunk)
+            self._empty.add((microbatch, stage))
+            self.handlers[op](action)
+        elif op is Op.UPDATE:
+            self.stage.updater.abandon_update()
+            self.mixer.updated()
 
     # --- one method per action
 
     def _load(self, action: Action) -> None:
         _, microbatch, stage = action
         buffers = self._buffers[stage]
-        if buffers.first and self.hooks.inputs is not None:
-            buffers.inputs[microbatch] = self.hooks.inputs(microbatch)
-        if buffers.last and self.hooks.targets is not None:
-            buffers.targets[microbatch] = self.hooks.targets(microbatch)
+        if buffers.first:
+            buffers.inputs[microbatch] = self._feed.inputs(microbatch)
+        if buffers.last:
+            buffers.targets[microbatch] = self._feed.targets(microbatch)
 
     def _receive(self, action: Action) -> None:
         op, microbatch, stage = action
         source, channel, buffer = self._buffers[stage].routes[op]
         buffer[microbatch] = self.transport.recv(source, channel, microbatch)
-        if self.hooks.answered is not None and op is Op.RECV_GRADIENT:
-            self.hooks.answered(microbatch)
+        if op is Op.RECV_GRADIENT:
+            self._feed.answered(microbatch)
 
     def _send(self, action: Action) -> None:
         op, microbatch, stage = action
@@ -329,41 +288,43 @@ class Executor:
 
     def _exchange(self, action: Action) -> None:
         traits = action.op.traits
-        self._before_exchange(action.peer)
         self.transport.exchange(action.peer, sends=traits.launches_sends, receives=traits.launches_receives)
 
-    def _forward(self, action: Action, *, is_skipped: bool = False) -> None:
+    def _forward(self, action: Action) -> None:
         _, microbatch, stage = action
         buffers = self._buffers[stage]
         targets, counts = buffers.targets.pop(microbatch, ((), None))
         inputs = buffers.inputs.pop(microbatch)
-        is_empty = self.hooks.is_empty
-        outputs: Tensors = ()
-        if is_skipped or (is_empty is not None and is_empty(microbatch)):
+        if self._feed.is_empty(microbatch):
             self._empty.add((microbatch, stage))
+        outputs: Tensors = ()
+        if (microbatch, stage) not in self._empty:
+            name = self._feed.name(microbatch)
+            outputs = self.stage.forward(microbatch, inputs, targets, counts, chunk=buffers.chunk, name=name)
+        if buffers.last:
+            self._feed.computed_loss(microbatch)
         else:
-            outputs = self.stage.forward(microbatch, inputs, targets, counts, chunk=buffers.chunk)
-        if not buffers.last:
             buffers.outputs[microbatch] = outputs
-        elif self.hooks.computed_loss is not None:
-            self.hooks.computed_loss(microbatch)
 
     def _backward(self, action: Action) -> None:
         op, microbatch, stage = action
-        if self._skips(action):
+        if self._is_of_empty_microbatch(action):
             self._acknowledge(action)
             return
         buffers = self._buffers[stage]
-        backward = self.stage.backward if op is Op.BACKWARD else self.stage.backward_inputs
-        gradients = backward(microbatch, buffers.gradients.pop(microbatch, ()), chunk=buffers.chunk)
+        gradients = buffers.gradients.pop(microbatch, ())
+        if op is Op.BACKWARD:
+            input_gradients = self.stage.backward(microbatch, gradients, chunk=buffers.chunk)
+        else:
+            input_gradients = self.stage.passes.backward_inputs(microbatch, gradients, buffers.chunk)
         if not buffers.first:
-            buffers.input_gradients[microbatch] = gradients
+            buffers.input_gradients[microbatch] = input_gradients
 
     def _backward_weights(self, action: Action) -> None:
-        if not self._skips(action):
-            self.stage.backward_weights(action.microbatch, chunk=self._buffers[action.stage].chunk)
+        if not self._is_of_empty_microbatch(action):
+            self.stage.passes.backward_weights(action.microbatch, self._buffers[action.stage].chunk)
 
-    def _skips(self, backward: Action) -> bool:
+    def _is_of_empty_microbatch(self, backward: Action) -> bool:
         """Return whether a backward belongs to an empty micro-batch, and forget that micro-batch after its last one."""
         key = backward.microbatch, backward.stage
         is_empty = key in self._empty
@@ -372,17 +333,17 @@ class Executor:
         return is_empty
 
     def _reduce(self, action: Action) -> None:
-        self.stage.complete_gradients()
+        self.stage.tied.complete_gradients()
         self.reducer.finish()
 
     def _norm(self, action: Action) -> None:
         """Compute the global gradient norm, independently of the partition, by all-gathering per-parameter squares."""
-        mine = self.stage.gradient_squares().cpu()
+        mine = self.stage.updater.gradient_squares().cpu()
         others = [worker for worker in range(self.workers) if worker != self.position]
         for worker in others:
             self.transport.send(worker, "N", action.microbatch, (mine,))
         theirs = [self.transport.recv(worker, "N", action.microbatch)[0] for worker in others]
-        self._apply_update = self.stage.apply_norm(exact_sum(torch.cat([mine, *theirs]).tolist()))
+        self._apply_update = self.stage.updater.apply_norm(exact_sum(torch.cat([mine, *theirs]).tolist()))
 
     def _send_norm(self, action: Action) -> None:
         self._apply_update = self.lagged_norm.send(action.microbatch)
@@ -391,26 +352,22 @@ class Executor:
         with self._guard:  # a background round must read the weights and their step together
             if self._apply_update:
                 self.mixer.before_update()
-                self.stage.update(self._learning_rate(action.microbatch))
+                self.stage.update(self._feed.learning_rate(action.microbatch))
             self.mixer.updated()
         self._apply_update = True
 
     def _predict_weights(self, action: Action) -> None:
         """Predict the updates that the batches in flight end. A single one ends just before the action's batch."""
-        in_flight = [*self.stage.in_flight, *(microbatch for microbatch, _ in self._empty)]
+        in_flight = [*self.stage.passes.in_flight, *(microbatch for microbatch, _ in self._empty)]
         delay = sum(map(self._ends_update, in_flight))
-        self.stage.predict_weights(lambda: self._learning_rate(action.microbatch - 1), delay=delay)
-
-    def _learning_rate(self, microbatch: int) -> float:
-        """Return the learning rate of the next update, which follows this micro-batch."""
-        hooks = self.hooks
-        return hooks.rate_at(microbatch) if hooks.rate_at else hooks.learning_rate(self.stage.updates)
+        learning_rate = partial(self._feed.learning_rate, action.microbatch - 1)
+        self.stage.updater.predict_weights(learning_rate, delay=delay)
 
     def _borrowed_on(self, link: int) -> list[BorrowedParameter]:
         return [
             borrowed
             for name in self._tied_names[link]
-            for borrowed in self.stage.borrowed
+            for borrowed in self.stage.tied.borrowed
             if borrowed.owner_name == name
         ]
 
@@ -421,10 +378,10 @@ class Executor:
     def _recv_tied_gradient(self, action: Action) -> None:
         gradients = self.transport.recv(self._links[action.link][1], "T", action.microbatch)
         for name, gradient in zip(self._tied_names[action.link], gradients, strict=True):
-            self.stage.add_tied_gradient(name, gradient)
+            self.stage.tied.add_gradient(name, gradient)
 
     def _send_tied_weight(self, action: Action) -> None:
-        values = tuple(self.stage.value_of(name).clone() for name in self._tied_names[action.link])
+        values = tuple(self.stage.weights.value(name).clone() for name in self._tied_names[action.link])
         self.transport.send(self._links[action.link][1], "W", action.microbatch, values)
 
     def _recv_tied_weight(self, action: Action) -> None:

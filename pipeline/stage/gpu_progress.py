@@ -8,19 +8,32 @@ Hosts run ahead, so all have queued the same operations when one GPU hangs, and 
 """
 
 from collections import deque
-from typing import Any
+from typing import Any, override
 
 import torch
+
+from pipeline.core.actions import Action, Op
+from pipeline.core.observers import Observer
 
 MAX_EVENTS = 4096  # events per group, far more than a host can run ahead; later marks reuse the events
 
 
-class GpuProgress:
+class GpuProgress(Observer):
     """Marks the operations that a worker queues on `stream`, its compute stream. Any thread may read the progress."""
 
-    def __init__(self, stream: Any) -> None:
+    ops = frozenset(op for op in Op if op.traits.is_exchange)
+    observes_validation = True
+
+    def __init__(self, stream: Any, *, worker: int = 0, pipeline: int = 0) -> None:
         self._stream = stream
+        self._worker = worker
+        self._pipeline = pipeline
         self._marks: dict[str, deque[tuple[int, Any]]] = {}  # by group: each operation's number, and its event
+
+    @override
+    def before(self, action: Action) -> None:
+        first, second = sorted((self._worker, action.peer))
+        self.mark(f"stages {first} and {second} in pipeline {self._pipeline}")
 
     def mark(self, group: str) -> None:
         """Record that an operation is queued next. All ranks that take part in it must give the same `group`."""

@@ -50,13 +50,15 @@ class LaggedNorm:
 
     def send(self, microbatch: int) -> bool:
         """Send this update's norm, and unscale and clip its gradients; return False to skip it (overflow)."""
-        squares = exact_sum(self._stage.gradient_squares().tolist())
-        self._sent.append(_Sent(microbatch, squares, self._stage.scaler.scale))
+        squares = exact_sum(self._stage.updater.gradient_squares().tolist())
+        self._sent.append(_Sent(microbatch, squares, self._stage.updater.scaler.scale))
         message = (torch.tensor([squares], dtype=torch.float64, device="cpu"),)
         for worker in self._others:
             self._transport.send(worker, CHANNEL, microbatch, message)
             self._transport.post(worker, CHANNEL, self._sent[0].microbatch)
-        return self._stage.unscale_and_clip(exact_sum([squares, *(self.squares[worker] for worker in self._others)]))
+        return self._stage.updater.unscale_and_clip(
+            exact_sum([squares, *(self.squares[worker] for worker in self._others)])
+        )
 
     def receive(self, microbatch: int) -> None:
         """Receive the other workers' norms of the update that ended with `microbatch`, and adapt the loss scale."""
@@ -65,7 +67,7 @@ class LaggedNorm:
         for worker in self._others:
             squares[worker] = float(self._transport.recv(worker, CHANNEL, microbatch)[0])
         self.squares = [new if math.isfinite(new) else old for new, old in zip(squares, self.squares, strict=True)]
-        self._stage.adapt_loss_scale(all(map(math.isfinite, squares)), used=sent.loss_scale)
+        self._stage.updater.adapt_loss_scale(all(map(math.isfinite, squares)), used=sent.loss_scale)
 
     def restore(self, squares: Sequence[float]) -> None:
         """Continue from stored `squares`; if they come from another number of workers, divide their sum equally."""

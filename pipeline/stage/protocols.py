@@ -1,42 +1,38 @@
-"""What the executor calls besides its stage and transport: the loop's hooks, the reducer and the mixer."""
+"""What the executor calls besides its stage and transport: the feed, the reducer and the mixer."""
 
-from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any, Protocol
 
-from pipeline.core.actions import Action
 from pipeline.transport.protocol import Tensors
 
-Inputs = Callable[[int], Tensors]
-Targets = Callable[[int], tuple[Tensors, Any]]
-Record = Callable[[Action, float, float], object]
 
+class StageFeed:
+    """Supplies what a program needs from the training loop. This base class has no data, and a learning rate of 0."""
 
-@dataclass(kw_only=True)
-class Hooks:
-    """The training loop's callbacks.
+    def inputs(self, microbatch: int) -> Tensors:
+        """Return the inputs of the first stage."""
+        return ()
 
-    Attributes:
-        inputs: micro-batch -> inputs of the first stage.
-        targets: micro-batch -> (targets, loss normalisers of its batch), for the last stage.
-        is_empty: micro-batch -> whether it has no samples. The stages then send empty messages in place of results.
-        learning_rate: update number, from 0 -> learning rate.
-        rate_at: micro-batch -> learning rate; takes precedence over `learning_rate`.
-        answered: called when a micro-batch's gradient has arrived, which shows that the last stage has processed it.
-        computed_loss: called on the last stage after each micro-batch's forward in training.
-        updated: called after each update with its last micro-batch.
-        record: called with (action, start, end) for every action.
-    """
+    def targets(self, microbatch: int) -> tuple[Tensors, Any]:
+        """Return the targets of the last stage, and the loss normalisers of their update."""
+        return (), None
 
-    inputs: Inputs | None = None
-    targets: Targets | None = None
-    is_empty: Callable[[int], bool] | None = None
-    learning_rate: Callable[[int], float] = lambda update: 0.0
-    rate_at: Callable[[int], float] | None = None
-    answered: Callable[[int], object] | None = None
-    computed_loss: Callable[[int], object] | None = None
-    updated: Callable[[int], object] | None = None
-    record: Record | None = None
+    def name(self, microbatch: int) -> int:
+        """Return the number that seeds a micro-batch's forward."""
+        return microbatch
+
+    def is_empty(self, microbatch: int) -> bool:
+        """Return whether a micro-batch has no samples. The stages then send empty messages in place of results."""
+        return False
+
+    def learning_rate(self, microbatch: int) -> float:
+        """Return the learning rate of the update that a micro-batch belongs to."""
+        return 0.0
+
+    def computed_loss(self, microbatch: int) -> None:
+        """On the last stage, note that a micro-batch's forward in training has been run or queued."""
+
+    def answered(self, microbatch: int) -> None:
+        """Note that a micro-batch's gradient has arrived, which shows that the last stage has processed it."""
 
 
 class HandBack(Protocol):

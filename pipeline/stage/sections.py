@@ -18,7 +18,7 @@ class StageSection:
         slots: the section's trained parameters, as consecutive numbers in `stage.weights.slots`. A tied parameter
             belongs to the section of the first block that uses it.
         statistics: the running means and variances of the section's norm layers.
-        foreign: the names in `stage.homes()` that only the worker's other sections have.
+        foreign: the names in `stage.state.homes()` that only the worker's other sections have.
     """
 
     stage: Stage
@@ -29,8 +29,8 @@ class StageSection:
     foreign: frozenset[str]
 
     def homes(self) -> dict[str, Home]:
-        """Return this section's part of `Stage.homes`. State outside all blocks is in every worker and section."""
-        return {name: home for name, home in self.stage.homes().items() if name not in self.foreign}
+        """Return this section's part of the stage's homes. State outside all blocks is in every worker and section."""
+        return {name: home for name, home in self.stage.state.homes().items() if name not in self.foreign}
 
     def select(self, names: Iterable[str]) -> list[str]:
         """Filter the names of a worker's state (`train/saving/stateful.py`): drop names that only other sections have.
@@ -41,7 +41,7 @@ class StageSection:
         section_ids = {id(parameter) for _, _, parameter in parameter_refs(self.modules)}
         keeps = {name: id(parameter) in section_ids for name, _, parameter in parameter_refs(self.stage.modules)}
         keeps |= {name: slot in self.slots for name, slot in slot_of.items()}
-        keeps |= {name.removeprefix("model."): name not in self.foreign for name in self.stage.homes()}
+        keeps |= {name.removeprefix("model."): name not in self.foreign for name in self.stage.state.homes()}
 
         def is_kept(path: str) -> bool:  # a parameter's state is named after the parameter, followed by a key
             return keeps[path] if path in keeps else not path or is_kept(path.rpartition(".")[0])

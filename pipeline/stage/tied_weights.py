@@ -6,13 +6,13 @@ r"""Tied parameters that several workers use: the owner trains them, and the oth
 
 The owner is the worker of the first block that uses the parameter. All parameters that one worker shares with another
 are sent in one message, over a *link*. A frozen parameter never changes, so it is not sent. Nor is a parameter that
-only the stages of one worker share, as in the V placement (`LocalTies`).
+only the stages of one worker share, as in the V placement.
 
 Since the copies follow the owner's versions, the split model equals the unsplit model under every schedule.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import cast
@@ -22,6 +22,7 @@ from torch import Tensor, nn
 
 from pipeline.models.replay.released import give_value
 from pipeline.models.replay.units import alias
+from pipeline.models.tensor_access import hook_tables, without_hooks
 from pipeline.schedules.pipeline_spec import TieLink
 from pipeline.stage.weights import Weights, parameter_refs
 
@@ -90,30 +91,51 @@ def borrow(
     return list(loans.values())
 
 
-class LocalTies:
-    """The trained parameters that several stages of one worker share, and of which no other worker has a copy.
+class TiedWeights:
+    """A worker's tied parameters: those that it lends, those that it borrows, and those that its own stages share.
 
-    As between workers, their hooks see the whole gradient of an update. Each stage also adds up its part separately,
-    which gives the same bits under any placement, unless the parameter is too large for a second gradient.
+    The hooks of a tied parameter see the whole gradient of an update. Each stage of the worker also adds up its part
+    separately, which gives the same bits under any placement, unless the parameter is too large for a second gradient.
 
     Args:
         stages: the (prefix, module) pairs of each stage.
+        ties: the tied parameters that the pipeline's workers share.
+
+    Attributes:
+        lent: the slots of the trained parameters of which other workers have copies.
+        local: the slots of the other trained parameters that several stages of this worker use.
     """
 
     def __init__(
-        self, weights: Weights, stages: Sequence[Iterable[tuple[str, nn.Module]]], *, lent: Iterable[str]
+        self,
+        weights: Weights,
+        stages: Sequence[Iterable[tuple[str, nn.Module]]],
+        ties: Sequence[Tie],
+        borrowed: Sequence[BorrowedParameter],
     ) -> None:
+        self.ties = tuple(ties)
+        self.borrowed = borrowed
+        self._weights = weights
+        lent_names = (tie.owner_name for tie in ties if not tie.frozen and tie.owner_name in weights.slot_of)
+        self._expected = Counter(lent_names)  # name -> number of tied gradients expected per update
+        self._received = Counter[str]()  # name -> number of tied gradients received so far
+        self.lent = {weights.slot_of[name] for name in self._expected}
         used = [{weights.slot_of.get(name, -1) for name, _, _ in parameter_refs(modules)} for modules in stages]
         users = Counter(slot for slots in used for slot in slots if slot >= 0)
-        self.slots = {slot for slot, count in users.items() if count > 1} - {weights.slot_of[name] for name in lent}
-        small = {slot for slot in self.slots if weights.parameters[slot].nbytes <= MAX_SEPARATE_BYTES}
+        self.local = {slot for slot, count in users.items() if count > 1} - self.lent
+        small = {slot for slot in self.local if weights.parameters[slot].nbytes <= MAX_SEPARATE_BYTES}
         self._parts: list[dict[int, Tensor | None]] = [dict.fromkeys(slots & small) for slots in used]
-        self._weights = weights
+        self._parameters = [weights.parameters[slot] for slot in self.lent | self.local]
+        self._parameters += [loan.leaf for loan in borrowed]
         self._is_complete = True
+
+    def separate_slots(self, stage: int) -> Collection[int]:
+        """Return the slots whose gradients the worker's n-th stage adds up apart from the other stages'."""
+        return self._parts[stage].keys()
 
     @contextmanager
     def accumulating(self, stage: int) -> Iterator[None]:
-        """Context of a backward of the worker's n-th stage."""
+        """Context of a backward of the worker's n-th stage, in which `weights.gradients` holds that stage's parts."""
         self._is_complete = False
         self._swap(self._parts[stage])
         yield
@@ -124,7 +146,32 @@ class LocalTies:
         for slot in parts:
             gradients[slot], parts[slot] = parts[slot], gradients[slot]
 
-    def complete(self) -> None:
+    @contextmanager
+    def installed(self, values: Sequence[Tensor]) -> Iterator[None]:
+        """Context in which autograd adds to the copies' gradients, through these `values`, and runs no tied hook."""
+        for loan, value in zip(self.borrowed, values, strict=True):
+            loan.leaf.data = value
+            loan.leaf.grad = loan.gradient
+        try:
+            with without_hooks(table for parameter in self._parameters for table in hook_tables(parameter)):
+                yield
+        finally:
+            for loan in self.borrowed:
+                loan.gradient = loan.leaf.grad
+                loan.leaf.grad = None
+                loan.leaf.data = loan.value
+
+    def add_gradient(self, name: str, gradient: Tensor) -> None:
+        """Add the gradient of a lent parameter's copy (empty if it has none); after the last copy's, run the hooks."""
+        slot = self._weights.slot_of[name]
+        if gradient.numel():
+            self._weights.add_gradient(slot, gradient)
+        self._received[name] += 1
+        if self._received[name] == self._expected[name]:
+            self._received[name] = 0
+            run_hooks_of(self._weights, slot)
+
+    def complete_gradients(self) -> None:
         """Add up the stages' parts and run the hooks; do nothing if there was no backward since the last call."""
         if self._is_complete:
             return
@@ -134,7 +181,7 @@ class LocalTies:
                 parts[slot] = None
                 if part is not None:
                     self._weights.add_gradient(slot, part)
-        for slot in sorted(self.slots):
+        for slot in sorted(self.local):
             run_hooks_of(self._weights, slot)
 
 

@@ -22,11 +22,12 @@ from dataclasses import dataclass
 from math import inf
 from statistics import median
 from time import monotonic
-from typing import Any
+from typing import Any, override
 
 import torch
 
-from pipeline.core.actions import Action, Handlers, Op
+from pipeline.core.actions import Action, Op
+from pipeline.core.observers import Observer
 from pipeline.transport.device_wait import DeviceWaiter
 
 SPARE_S = 0.01  # work that the GPU should have left once the host has launched the pass after an update
@@ -72,12 +73,14 @@ class _Launch:
     gaps_s: float | None = 0.0
 
 
-class UpdatePace:
+class UpdatePace(Observer):
     """Makes an update wait until the GPU has just enough work left to hide the launches that follow.
 
     Args:
         record_event: records a timing event on the compute stream and returns it.
     """
+
+    ops = frozenset(op for op in Op if not op.traits.waits and not op.traits.is_exchange)  # those that launch work
 
     def __init__(
         self, record_event: Callable[[], Any], waiter: DeviceWaiter, *, now: Callable[[], float] = monotonic
@@ -91,8 +94,10 @@ class UpdatePace:
         self._observed_at = now()
         self._intervals_s: deque[float] = deque(maxlen=REMEMBERED_INTERVALS)
         self._launch: _Launch | None = None
+        self._action_start = 0.0
         self._launches: deque[_Launch] = deque(maxlen=REMEMBERED_LAUNCHES)
 
+    @override
     def begin(self) -> None:
         """Start a program while the GPU is idle, so that no measured time includes a validation or a checkpoint."""
         self._queued.clear()
@@ -103,43 +108,37 @@ class UpdatePace:
             self._launches.append(self._launch)
         self._launch = None
 
-    def wrap(self, handlers: Handlers) -> Handlers:
-        """Return `handlers` with an update that waits until it is due."""
-        launching = [op for op in handlers if not op.traits.waits and not op.traits.is_exchange]
-        timed = {op: self._timed(handlers[op]) for op in launching}
-
-        def update(action: Action) -> None:
+    @override
+    def before(self, action: Action) -> None:
+        if action.op is Op.UPDATE:
             self._wait_until_due()
             self._launch = _Launch(timed_until=self._now())
-            timed[Op.UPDATE](action)
+        launch = self._launch
+        if launch is None:
+            return
+        self._action_start = self._now()
+        if self._has_just_reached_mark():
+            launch.gaps_s = None
+        elif launch.gaps_s is not None:
+            launch.gaps_s += self._action_start - launch.timed_until
 
-        return {**handlers, **timed, Op.UPDATE: update}
-
-    def _timed(self, handler: Callable[[Action], object]) -> Callable[[Action], object]:
-        def act(action: Action) -> None:
-            launch = self._launch
-            if launch is None:
-                handler(action)
-                return
-            start = self._now()
-            if self._has_just_reached_mark():
-                launch.gaps_s = None
-            elif launch.gaps_s is not None:
-                launch.gaps_s += start - launch.timed_until
-            handler(action)
-            end = launch.timed_until = self._now()
-            if self._has_just_reached_mark():
-                # Only the time after the mark is certainly no wait. Every lead has `SPARE_S`, so that cannot add up.
-                start = max(start, self._reached_at - SPARE_S)
-            is_pass = action.op.traits.slowed
-            if self._queued or not is_pass:  # once the mark is reached, a pass may also wait for its own kernels
-                launch.actions_s += end - start
-            if is_pass:
-                self._launches.append(launch)
-                self._launch = None
-                self._observe_mark(end)
-
-        return act
+    @override
+    def after(self, action: Action) -> None:
+        launch = self._launch
+        if launch is None:
+            return
+        start = self._action_start
+        end = launch.timed_until = self._now()
+        if self._has_just_reached_mark():
+            # Only the time after the mark is certainly no wait. Every lead has `SPARE_S`, so that cannot add up.
+            start = max(start, self._reached_at - SPARE_S)
+        is_pass = action.op.traits.slowed
+        if self._queued or not is_pass:  # once the mark is reached, a pass may also wait for its own kernels
+            launch.actions_s += end - start
+        if is_pass:
+            self._launches.append(launch)
+            self._launch = None
+            self._observe_mark(end)
 
     def _has_just_reached_mark(self) -> bool:
         """Return whether the GPU has reached the newest mark since the last call."""

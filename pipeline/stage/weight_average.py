@@ -66,7 +66,7 @@ class WeightAverage:
         self._averages: dict[str, Tensor] = {}
         self._buffer_names: set[str] = set()  # the buffers that are averaged
         self._copied_names: set[str] = set()
-        for model_name, tensor in sorted(stage.model_state().items()):
+        for model_name, tensor in sorted(stage.state.model_state().items()):
             is_buffer = model_name in buffers and tensor.is_floating_point() and bool(tensor.isfinite().all())
             if is_buffer or model_name in parameters:
                 name = AVERAGE + model_name.removeprefix("model.")
@@ -83,7 +83,7 @@ class WeightAverage:
 
     def _live(self) -> dict[str, Tensor]:
         """Return the newest version of each tensor, whatever versions the micro-batches in flight hold."""
-        state = self._stage.model_state()
+        state = self._stage.state.model_state()
         live = {}
         for name, average in self._averages.items():
             tensor = state.get("model." + name.removeprefix(AVERAGE))
@@ -155,7 +155,7 @@ class WeightAverage:
             yield
             return
         with self._guard:
-            self._stage.make_writable()
+            self._stage.updater.make_writable()
             live = self._live()
             weights = {name: tensor.clone() for name, tensor in live.items()}
             for name, tensor in live.items():

@@ -159,12 +159,12 @@ class SteppedJob:
     @property
     def num_ties(self) -> int:
         """How many weights this rank's stage shares with other stages."""
-        return len(self._worker.stage.ties)
+        return len(self._worker.stage.tied.ties)
 
     @property
     def skipped_steps(self) -> int:
         """How many steps were skipped after an overflow."""
-        return self._worker.stage.skipped_updates
+        return self._worker.stage.updater.skipped_updates
 
     @property
     def cut_plan(self) -> Plan:
@@ -183,7 +183,7 @@ class SteppedJob:
     @property
     def grad_norm(self) -> float | None:
         """The gradient's norm in the last step, before clipping, if it was computed."""
-        return self._worker.stage.grad_norm if self.is_started else None
+        return self._worker.stage.updater.grad_norm if self.is_started else None
 
     @property
     def steps(self) -> int:
@@ -336,7 +336,9 @@ class SteppedJob:
     def pass_gradients_to(self, receive: Callable[[list[tuple[nn.Parameter, Tensor | None]]], None]) -> None:
         """Call `receive` in each step from now on, with this stage's parameters and their clipped gradients."""
         stage = self._worker.stage
-        stage.on_gradients = lambda gradients: receive(list(zip(stage.weights.parameters, gradients, strict=True)))
+        stage.updater.on_gradients = lambda gradients: receive(
+            list(zip(stage.weights.parameters, gradients, strict=True))
+        )
 
     # --- this rank's weights; these need no other rank
 

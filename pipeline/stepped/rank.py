@@ -201,8 +201,8 @@ class SteppedRank:
         if self.keeps_borrowed_weights:
             return
         stage = self.worker.stage
-        owners = {tie.owner_name: tie.owner for tie in stage.ties if not tie.frozen}
-        for loan in stage.borrowed:
+        owners = {tie.owner_name: tie.owner for tie in stage.tied.ties if not tie.frozen}
+        for loan in stage.tied.borrowed:
             if loan.owner_name in owners:
                 release(loan.leaf, f"{loan.owner_name} is on stage {owners[loan.owner_name]}", stage.device)
 

@@ -151,7 +151,7 @@ class Task:
         emulated_timing: the duration of the computation, if it is emulated.
         make_writer: pipeline number -> an additional writer for the events of that pipeline's last stage.
         on_epoch_end: called after every epoch, on the stages of the writer pipeline, with the number of epochs done and
-            the stage's weights, named as in `Stage.model_state`.
+            the stage's weights, named as in `StoredState.model_state`.
         optimizer: the user's optimiser and scheduler, which replace the built-in ones that the settings describe.
         chooses_schedule: whether the settings' schedule is only a default (`choices/schedule.py`).
         model_files: returns the bytes of the configs and the tokenizer by file name, for checkpoints.

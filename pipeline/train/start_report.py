@@ -97,7 +97,7 @@ def report_prediction(stage: Stage, collectives: Collectives) -> None:
     """Log which stages predict their weights without a trial step, and why. All ranks call it."""
     reasons = {}
     for rank, (predicts, reason) in _gather(
-        collectives, [stage.options.predicts_weights, stage.last_step_reason]
+        collectives, [stage.options.predicts_weights, stage.updater.last_step_reason]
     ).items():
         if predicts:
             place = collectives.world.places[rank]

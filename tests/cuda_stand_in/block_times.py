@@ -48,7 +48,9 @@ def time_optimizers(profile: Profile) -> None:
 
     def timed_update(stage: Stage, learning_rate: float) -> None:
         update(stage, learning_rate)
-        weights = [weight for group in stage.optimizer.param_groups for weight in group["params"] if weight.is_cuda]
+        weights = [
+            weight for group in stage.updater.optimizer.param_groups for weight in group["params"] if weight.is_cuda
+        ]
         if weights:
             occupy(seconds_per_byte * sum(weight.nbytes for weight in weights))
 

@@ -74,7 +74,7 @@ class CheckedRun(JobRun):
     client_class = ObservedClient
     servers_class = FailingServers
 
-    def __init__(self, job: CheckedJob, watched: Watched = lambda place, handlers: handlers) -> None:
+    def __init__(self, job: CheckedJob, watched: Watched = lambda place: ()) -> None:
         self._averages: defaultdict[int, Averages] = defaultdict(dict)  # section -> its averages
         self.timeouts: list[tuple[CheckedWorker, tuple[int, ...]]] = []
         self.sync_points: defaultdict[int, set[int]] = defaultdict(set)

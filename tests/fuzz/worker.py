@@ -7,12 +7,13 @@ from functools import partial
 from math import nan
 from typing import Annotated, Any, NamedTuple, cast
 
-from pipeline.core.actions import Action, Handlers, Op
+from pipeline.core.actions import Action, Op
 from pipeline.core.agreement import Fold
 from pipeline.core.deadlines import time_to_average_s
+from pipeline.core.observers import Observer
 from pipeline.errors import CoordinatorLost, Fenced, PeerOverdue, TooFewReplicas
 from pipeline.hetero.emulator.device import EmulatedDevice
-from pipeline.hetero.straggler import Straggler, slowed
+from pipeline.hetero.straggler import Straggler
 from pipeline.loading.batch_assignment import BatchAssignment
 from pipeline.loading.batch_dispatch import DispatchedSampler
 from pipeline.replicas.builder import ReplicaBuilder
@@ -25,10 +26,12 @@ from pipeline.replicas.sync_driver import DEFERRED_ERRORS
 from pipeline.simulation.events.engine import Engine, Machine
 from pipeline.simulation.events.fake_weights import FakeWeights
 from pipeline.simulation.events.worker import VirtualWorker
+from pipeline.stage.protocols import StageFeed
 from pipeline.sync.protocol import is_in_lockstep
 from tests.fuzz.nccl import VirtualPair
 from tests.fuzz.ordered_transport import ObservedGroups, OrderedPipeEnd
 from tests.fuzz.spec import Fault
+from tests.helpers.executor_parts import fed
 
 WATCHDOG_TIMEOUTS = 2  # as in `pipeline.train.loop.watchdog`
 ASK_EVERY_S = 0.02  # interval between the requests to end a segment early
@@ -105,15 +108,18 @@ class CheckedWorker(VirtualWorker):
     def _make_numbers(self, section: int) -> FakeWeights:
         return self.job.numbers(self.job.seed, section, self.place.pipeline)
 
-    def _timed(self, handlers: Handlers) -> Handlers:
+    def _observers(self) -> list[Observer]:
         clock = VirtualClock(self.run.engine, self.machine)
         durations = {Op.FORWARD: self.job.forward_s, Op.BACKWARD: self.job.backward_s}
         device = EmulatedDevice(durations, clock)
-        straggler = Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=device)
-        handlers = {**handlers, Op.UPDATE: partial(self._update_with_faults, handlers[Op.UPDATE])}
+        return [Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=device), device]
+
+    def _make_executor(self, spec) -> None:
+        super()._make_executor(spec)
+        handlers = self.executor.handlers
+        handlers[Op.UPDATE] = partial(self._update_with_faults, handlers[Op.UPDATE])
         if isinstance(self.transport, OrderedPipeEnd):
             handlers[Op.MIX] = partial(self.transport.end_round, handlers[Op.MIX])
-        return self.run.watched(self.place, slowed(device.wrap(handlers), straggler))
 
     def _updated(self, microbatch: int) -> None:
         self.replicas.after_update(self.work, microbatch)
@@ -140,7 +146,10 @@ class CheckedWorker(VirtualWorker):
         if self.job.interruptible:
             self._vote_and_checkpoint(self._elastic, live)
 
-    def _inputs_of(self, microbatch: int) -> tuple[()]:
+    def _feed(self) -> StageFeed:
+        return fed(inputs=self._prefetch)
+
+    def _prefetch(self, microbatch: int) -> tuple[()]:
         if self.job.prefetch:
             cast(DispatchedSampler, self.work.samples).upcoming(microbatch, self.job.prefetch)
         return ()

@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
 def _train_during_a_round(peak_bytes):
     """Return what was sent, the weights, and the bytes that have crossed PCIe."""
     stage = zeros("cuda")
-    stage.held_memory.most_bytes = peak_bytes
+    stage.updater.held_memory.most_bytes = peak_bytes
     replica = Replica(StageVector(stage))
     replica.while_travelling = lambda number: replica.update(2.0) if number == 1 else None
     replica.update(2.0)

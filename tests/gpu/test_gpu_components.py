@@ -254,7 +254,7 @@ def _errors_behind_a_hanging_kernel():
         "replicas": lambda: HostCopier(waiter).to_host([x]),
         "staged": lambda: (staged.send(1, "A", 7, (x,)), staged.flush()),
         "link": lambda: link.send(1, "A", 0, (x,)),
-        "straggler": lambda: straggler.carry_out(Action(Op.FORWARD, 0), print),
+        "straggler": lambda: straggler.before(Action(Op.FORWARD, 0)),
         "timer": timer.begin,
     }
     errors = {}

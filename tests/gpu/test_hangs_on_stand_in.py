@@ -25,7 +25,7 @@ class Layer(nn.Conv2d):
 
     def forward(self, images):
         output = super().forward(images)
-        hangs = os.environ["RANK"] == "1" and any(worker.stage.updates == 10 for worker in self.workers)
+        hangs = os.environ["RANK"] == "1" and any(worker.stage.updater.updates == 10 for worker in self.workers)
         take_time(output, forward_s=0.001, backward_s=HANG_S if hangs else 0.001)
         if hangs:
             Layer.workers = ()
@@ -42,7 +42,7 @@ def status_during_the_hang(folder, flags):
     def poll(worker):
         while not finished.wait(0.1) and not statuses:
             status = worker.status()["standing"]
-            if worker.stage.updates >= 5 and status.seconds > HANG_S / 2:
+            if worker.stage.updater.updates >= 5 and status.seconds > HANG_S / 2:
                 statuses.append(status)
 
     def build_and_poll(worker):

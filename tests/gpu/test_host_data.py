@@ -100,7 +100,7 @@ def predict_on_the_device():
         stage.forward(0, (torch.ones(2, 4),))
         stage.backward(0, (torch.full((2, 4), gradient, device="cuda"),))
         before = simulated_gpu.counters.waits.copy()
-        stage.predict_weights(lambda: 0.1)
+        stage.updater.predict_weights(lambda: 0.1)
         waits = dict(simulated_gpu.counters.waits - before)
         results.append((not torch.equal(stage.weights.hold().leaves[0], stage.weights.newest.leaves[0]), waits))
     return results

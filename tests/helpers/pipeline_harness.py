@@ -18,13 +18,14 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import max_in_flight, program, updates_of
 from pipeline.stage.build import make_stage, ties_of
 from pipeline.stage.executor import Executor
-from pipeline.stage.protocols import Hooks, Reducer
+from pipeline.stage.protocols import Reducer, StageFeed
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.stage.stage import StageOptions
 from pipeline.stage.tied_weights import links_of
 from pipeline.stage.weights import Weights
 from pipeline.train.saving.stateful import OptimizerState, WeightsState
 from pipeline.zoo.mlp import mlp
+from tests.helpers.executor_parts import fed
 
 Tensors = tuple[Tensor, ...]
 OPTIMIZERS: dict[str, Callable[..., torch.optim.Optimizer]] = {
@@ -86,6 +87,13 @@ class Job:
         targets = [self.batch(m)[1] for m in range(start, min(start + self.group, self.count))]
         return self.criterion.count(tuple(torch.cat(parts) for parts in zip(*targets, strict=True)))
 
+    def feed(self) -> StageFeed:
+        return fed(
+            inputs=lambda m: self.batch(m)[0],
+            targets=lambda m: (self.batch(m)[1], self.counts_of(m)),
+            learning_rate=lambda m: RATE[self.optimizer],
+        )
+
 
 def run_stage(job: Job, position: int, transport: Any) -> tuple[Executor, dict[str, Tensor]]:
     """Train worker `position` of `job`. Return its executor and final state."""
@@ -109,14 +117,10 @@ def run_stage(job: Job, position: int, transport: Any) -> tuple[Executor, dict[s
         seed=job.seed, criterion=job.criterion, options=job.options, stages_per_worker=job.stages_per_worker,
         in_flight=max_in_flight(schedule, shape, position), device=job.device, v_shaped=schedule.v_shaped,
     )  # fmt: skip
-    hooks = Hooks(
-        inputs=lambda m: job.batch(m)[0],
-        targets=lambda m: (job.batch(m)[1], job.counts_of(m)),
-        learning_rate=lambda update: RATE[job.optimizer],
-    )
+    feed = job.feed()
     reducer = None if job.reducer is None else job.reducer(stage.weights)
-    executor = Executor(stage, transport, position=position, spec=shape, hooks=hooks, ties=ties, reducer=reducer)
-    executor.run(program(schedule, shape, position, range(job.count)))
+    executor = Executor(stage, transport, position=position, spec=shape, ties=ties, reducer=reducer)
+    executor.run(program(schedule, shape, position, range(job.count)), feed)
     transport.flush()
     state = WeightsState(stage).tensors() | OptimizerState(stage).tensors()
     return executor, {name: tensor.clone() for name, tensor in state.items()}

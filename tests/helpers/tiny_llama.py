@@ -34,7 +34,7 @@ def train_threads(model, data, *, stages=1, pipelines=1, val=None, loss=None, pr
     weights = [{} for _ in range(pipelines)]
 
     def collect(worker):
-        state = worker.stage.model_state().items()
+        state = worker.stage.state.model_state().items()
         weights[worker.world.pipeline].update({name.removeprefix("model."): each.clone() for name, each in state})
 
     with mock.patch("pipeline.train.run.write_trace", collect):

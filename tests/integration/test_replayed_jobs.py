@@ -336,7 +336,7 @@ def test_the_stages_of_a_pipeline_that_rejoins_agree_on_one_loss_scale(sync):
     healed_scales = []
 
     def faulty_forward(stage, *arguments, **keywords):
-        scales.append(stage.scaler.scale)
+        scales.append(stage.updater.scaler.scale)
         if rank == 3 and len(scales) == 2:
             stage.weights.newest.leaves[0].data.fill_(math.nan)
         if rank == 3 and copied_at:

@@ -72,7 +72,7 @@ def run_again(run, folder, monkeypatch, *options):
 
     def collect(worker):
         if worker.world.pipeline == 0:
-            state = worker.stage.model_state()
+            state = worker.stage.state.model_state()
             weights.update({name.removeprefix("model."): tensor.detach().clone() for name, tensor in state.items()})
 
     with mock.patch("pipeline.train.run.write_trace", collect):

@@ -10,12 +10,14 @@ and by a host that falls more than `MAX_RUN_AHEAD_S` behind.
 Under a zero-bubble schedule, each half of a backward takes half of the backward's time.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from math import inf
+from typing import override
 
-from pipeline.core.actions import BACKWARD_SHARES, Action, Handlers, Op
+from pipeline.core.actions import BACKWARD_SHARES, Action, Op
 from pipeline.core.log import get_logger
+from pipeline.core.observers import Observer
 from pipeline.hetero.emulator.precise_sleep import DeadlineClock
 
 logger = get_logger(__name__, rank_zero_only=True)
@@ -73,7 +75,7 @@ class _Lateness:
         self._due_s = self._late_s = 0.0
 
 
-class EmulatedDevice:
+class EmulatedDevice(Observer):
     """Stretches operations to the durations in `durations`. It is also the `Clock` of a simulated straggler.
 
     Args:
@@ -93,18 +95,26 @@ class EmulatedDevice:
         self._clock = clock
         self._host = host or EmulatedHost()
         self._free_at = inf  # when the device finishes its queued work; unknown at first
+        self._began = 0.0  # the start of the current operation
         self._lateness = _Lateness()
+        self.ops = frozenset(op for op in Op if op in self._durations or op.traits.needs_others)
 
-    def wrap(self, handlers: Handlers) -> Handlers:
-        """Return the handlers with emulated timing."""
-        return {op: self._wrapped(op, handler) for op, handler in handlers.items()}
+    @override
+    def before(self, action: Action) -> None:
+        self._began = self.now() if action.op in self._durations else self._clock.now()
 
-    def _wrapped(self, op: Op, handler: Callable[[Action], object]) -> Callable[[Action], object]:
+    @override
+    def after(self, action: Action) -> None:
+        op = action.op
         if op in self._durations:
-            return self._lasting(op, handler)
-        if op.traits.waits:
-            return self._waiting(handler)
-        return self._holding(handler) if op.traits.holds_device else handler
+            due_s = self._by_stage.get(action.stage, self._durations)[op]
+            self._free_at = self._began + due_s
+            self._clock.wait_until(self._free_at)
+            self._lateness.add(due_s=due_s, late_s=max(0.0, self._clock.now() - self._free_at - MAX_RUN_AHEAD_S))
+        elif not op.traits.waits:  # the operation holds the device
+            self._free_at += self._clock.now() - self._began
+        elif self._clock.now() - self._began > NO_WAIT_S:
+            self._free_at = self._clock.now()
 
     def now(self) -> float:
         """Return the device's own time: when it finishes, or finished, its work so far."""
@@ -117,31 +127,3 @@ class EmulatedDevice:
         self._free_at = self.now() + seconds
         self._host.stalled_until = self._free_at
         self._clock.wait_until(self._free_at)
-
-    def _lasting(self, op: Op, handler: Callable[[Action], object]) -> Callable[[Action], object]:
-        def act(action: Action) -> None:
-            began = self.now()
-            handler(action)
-            due_s = self._by_stage.get(action.stage, self._durations)[op]
-            self._free_at = began + due_s
-            self._clock.wait_until(self._free_at)
-            self._lateness.add(due_s=due_s, late_s=max(0.0, self._clock.now() - self._free_at - MAX_RUN_AHEAD_S))
-
-        return act
-
-    def _waiting(self, handler: Callable[[Action], object]) -> Callable[[Action], object]:
-        def act(action: Action) -> None:
-            began = self._clock.now()
-            handler(action)
-            if self._clock.now() - began > NO_WAIT_S:
-                self._free_at = self._clock.now()
-
-        return act
-
-    def _holding(self, handler: Callable[[Action], object]) -> Callable[[Action], object]:
-        def act(action: Action) -> None:
-            began = self._clock.now()
-            handler(action)
-            self._free_at += self._clock.now() - began
-
-        return act

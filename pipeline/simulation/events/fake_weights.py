@@ -31,7 +31,6 @@ class FakeWeights:
     pairs = 1
     size = 2
     vectors = 1
-    waited_s = 0.0
     squares = 0.0
     scaler = LossScaler()
     parts: tuple[Part, ...] = ()
@@ -47,6 +46,14 @@ class FakeWeights:
         self.updates = 0
         self.moved = torch.zeros_like(self.x)
         self.corrected = torch.zeros_like(self.x)
+
+    @property
+    def passes(self) -> FakeWeights:
+        """This object stands in for the stage's parts too."""
+        return self
+
+    updater = passes
+    tied = passes
 
     @property
     def dtype(self) -> torch.dtype:
@@ -120,10 +127,10 @@ class FakeWeights:
         self.in_flight.remove(microbatch)
         return ()
 
-    def backward_inputs(self, microbatch: int, gradients: Tensors, **rest: Any) -> Tensors:
+    def backward_inputs(self, microbatch: int, gradients: Tensors, chunk: int) -> Tensors:
         return ()
 
-    def backward_weights(self, microbatch: int, **rest: Any) -> None:
+    def backward_weights(self, microbatch: int, chunk: int) -> None:
         self.in_flight.remove(microbatch)
 
     def keep_weights(self) -> None:

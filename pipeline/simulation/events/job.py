@@ -34,7 +34,7 @@ class JobRun(ABC):
     Attributes:
         done: how often each global batch was trained; a timed run counts that only if pipelines leave.
         discarded: how often each was trained by a pipeline that had been declared lost, and was only draining.
-        watched: wraps a worker's action handlers, for tracing.
+        watched: returns further observers of a worker, for tracing.
     """
 
     serializer: Serializer = JSON_SERIALIZER

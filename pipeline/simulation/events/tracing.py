@@ -2,9 +2,10 @@
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
-from pipeline.core.actions import Action, Handlers, Op
+from pipeline.core.actions import Action, Op
+from pipeline.core.observers import Observer
 from pipeline.core.trace import Recorder
 from pipeline.placement import Place
 from pipeline.report.recording import Recording, write_recording
@@ -21,9 +22,9 @@ def recording[AnyRun: JobRun](
     """Make and run a job, and write its trace in virtual seconds; a restarted worker records its last incarnation."""
     recorders: dict[Place, Recorder] = {}
 
-    def watched(place: Place, handlers: Handlers) -> Handlers:
+    def watched(place: Place) -> list[Observer]:
         recorders[place] = Recorder(pipeline=place.pipeline, stage=place.stage, steps=1, actions=ACTIONS)
-        return recorded(handlers, recorders[place], now=lambda: run.engine.now)
+        return [SpanRecorder(recorders[place], now=lambda: run.engine.now)]
 
     run = make(watched=watched)
     run.run(until)
@@ -32,26 +33,31 @@ def recording[AnyRun: JobRun](
     return run
 
 
-def recorded(handlers: Handlers, recorder: Recorder, *, now: Callable[[], float]) -> Handlers:
-    """Wrap handlers so that each action is recorded as a span; an update ends a step.
+class SpanRecorder(Observer):
+    """Records each action as a span on the clock of `now`; an update ends a step.
 
     A simulated GPU learns of an exchange when it has waited for it, so that span begins where the last one has ended.
     """
-    last_end: float | None = None
 
-    def timed(handler: Callable[[Action], object]) -> Callable[[Action], object]:
-        def act(action: Action) -> None:
-            nonlocal last_end
-            start = last_end if action.op.traits.is_exchange and last_end is not None else now()
-            handler(action)
-            last_end = now()
-            recorder.record(action, start, last_end)
-            if action.op is Op.UPDATE:
-                recorder.end_step()
+    def __init__(self, recorder: Recorder, *, now: Callable[[], float]) -> None:
+        self._recorder = recorder
+        self._now = now
+        self._start = 0.0
+        self._last_end: float | None = None
 
-        return act
+    @override
+    def before(self, action: Action) -> None:
+        if action.op.traits.is_exchange and self._last_end is not None:
+            self._start = self._last_end
+        else:
+            self._start = self._now()
 
-    return {op: timed(handler) for op, handler in handlers.items()}
+    @override
+    def after(self, action: Action) -> None:
+        self._last_end = self._now()
+        self._recorder.record(action, self._start, self._last_end)
+        if action.op is Op.UPDATE:
+            self._recorder.end_step()
 
 
 def _report(job: VirtualJob, place: Place, recorder: Recorder) -> RankReport:

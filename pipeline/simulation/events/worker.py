@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -12,7 +12,7 @@ from torch import Tensor
 
 from pipeline.coordination.rpc.errors import JobOver
 from pipeline.coordination.rpc.messages import Hello, JobRules
-from pipeline.core.actions import Handlers
+from pipeline.core.observers import Observer
 from pipeline.core.peers import server
 from pipeline.errors import CoordinatorLost, TooFewReplicas
 from pipeline.loading.batch_assignment import BatchAssignment
@@ -41,10 +41,10 @@ from pipeline.simulation.events.parameter_server import VirtualServers
 from pipeline.simulation.events.spec import VirtualJob
 from pipeline.simulation.events.transport import Pipe, PipeEnd
 from pipeline.stage.executor import Executor, look_ahead_for
-from pipeline.stage.protocols import Hooks
+from pipeline.stage.protocols import StageFeed
 from pipeline.sync.protocol import BaseSynchroniser
 
-Watched = Callable[[Place, Handlers], Handlers]
+Watched = Callable[[Place], Sequence[Observer]]  # returns further observers of a worker, for tracing
 
 
 class Simulation(Protocol):
@@ -371,16 +371,16 @@ class VirtualWorker(ABC):
             self.transport,
             position=self.place.stage,
             spec=spec,
-            hooks=Hooks(inputs=self._inputs_of, targets=lambda microbatch: ((), None), updated=self._updated),
             reducer=self.replicas.reducer,
             mixer=self.mixer,
-            wrap=self._timed,
+            observers=[*self.run.watched(self.place), *self._observers()],
+            after_update=self._updated,
             look_ahead=look_ahead_for(spec.workers),
         )
 
     @abstractmethod
-    def _timed(self, handlers: Handlers) -> Handlers:
-        """Wrap the handlers of actions so that they take virtual time."""
+    def _observers(self) -> list[Observer]:
+        """Return the observers that delay this worker's actions."""
 
     # --- training
 
@@ -402,14 +402,14 @@ class VirtualWorker(ABC):
         self.position = f"in segment {self.replicas.segment}"
         self.work = work
         self.counted = work.first
-        self.executor.run(self._program(self.spec.for_segment(work.first, mixed=self.mixer.step), work))
+        self.executor.run(self._program(self.spec.for_segment(work.first, mixed=self.mixer.step), work), self._feed())
         self.position = f"at the end of segment {self.replicas.segment}"
 
     def _program(self, spec: PipelineSpec, feed: Iterable[int]) -> Program:
         return program(schedule_of(self.job.schedule), spec, self.place.stage, feed)
 
-    def _inputs_of(self, microbatch: int) -> tuple[()]:
-        return ()
+    def _feed(self) -> StageFeed:
+        return StageFeed()
 
     @abstractmethod
     def _updated(self, microbatch: int) -> None:

@@ -134,7 +134,7 @@ class TimedRun(JobRun):
     coordinator_class = TimedCoordinator
     client_class: type[VirtualClient] = TimedClient
 
-    def __init__(self, job: TimedJob, watched: Watched = lambda place, handlers: handlers) -> None:
+    def __init__(self, job: TimedJob, watched: Watched = lambda place: ()) -> None:
         self._left = sum(map(job.depth, range(job.pipelines)))
         self._training = False
         sync = job.sync()

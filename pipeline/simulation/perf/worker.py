@@ -21,9 +21,10 @@ from torch import Tensor
 
 from pipeline.core.actions import BACKWARD_SHARES, Action, Handlers, Op
 from pipeline.core.memory_footprint import STAGED_SHARE
+from pipeline.core.observers import Observer, by_op
 from pipeline.core.stateless_rng import shuffled
 from pipeline.hetero.slowdowns import SLOWED
-from pipeline.hetero.straggler import Straggler, slowed
+from pipeline.hetero.straggler import Straggler
 from pipeline.loading.batch_assignment import BatchAssignment
 from pipeline.placement import Place
 from pipeline.schedules.orders import Program, schedule_of
@@ -40,6 +41,7 @@ from pipeline.simulation.perf.program_cache import CachedProgram
 from pipeline.simulation.perf.transport import TimedPipe
 from pipeline.stage.buffers import make_buffers
 from pipeline.stage.executor import Executor, look_ahead_for
+from pipeline.stage.protocols import HandBack
 from pipeline.sync.protocol import BaseSynchroniser, Part
 
 UPLOAD_BYTES_PER_S = 12e9  # upload bandwidth from pinned memory, over PCIe 3 with 16 lanes
@@ -163,17 +165,25 @@ class TimedExecutor(Executor):
     host: GpuHost | None = None
 
     @override
-    def _run(self, program: Program, handlers: Handlers) -> None:
+    def _run(
+        self, program: Program, handlers: Handlers, observers: Sequence[Observer], hand_back: HandBack | None
+    ) -> None:
         update = Op.UPDATE
-        updated = self.hooks.updated
-        assert updated is not None
+        observers_of = by_op(observers)
         if self.host is not None:
             program = self.host.on_device(program)
         for action in program:
             op = action.op
-            handlers[op](action)
+            if observers and observers_of[op]:
+                for observer in observers_of[op]:
+                    observer.before(action)
+                handlers[op](action)
+                for observer in reversed(observers_of[op]):
+                    observer.after(action)
+            else:
+                handlers[op](action)
             if op is update:
-                updated(action.microbatch)
+                self._after_update(action.microbatch)
 
 
 class TimedSimulation(Simulation, Protocol):
@@ -244,6 +254,7 @@ class TimedWorker(VirtualWorker):
     @override
     def _make_executor(self, spec: PipelineSpec) -> None:
         super()._make_executor(spec)
+        self.executor.handlers = self._timed(self.executor.handlers)
         if self.job.launch_costs is not None:
             self.host = GpuHost(
                 self.job,
@@ -285,15 +296,19 @@ class TimedWorker(VirtualWorker):
         self.busy_s += self.last - began
 
     @override
+    def _observers(self) -> list[Observer]:
+        if not self.job.hetero.slows(self.place):
+            return []
+        return [Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=self)]
+
     def _timed(self, handlers: Handlers) -> Handlers:
+        """Return handlers that take virtual time, and move no tensors."""
         timed = handlers | {op: self._in_time(handlers[op]) for op in handlers if op not in LOCAL_OPS}
         timed |= {Op.LOAD: self._load} | self._computing(handlers) | self._messages()
         timed |= {op: lambda action: None for op in Op if op.traits.is_exchange}  # the host has made them
         if self.job.gpu_peak_bytes:
             timed[Op.MIX] = partial(self._mix_and_upload, timed[Op.MIX])
-        if self.job.hetero.slows(self.place):
-            timed = slowed(timed, Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=self))
-        return self.run.watched(self.place, timed)
+        return timed
 
     def _mix_and_upload(self, mix: Act, action: Action) -> None:
         """Mix, and wait for the corrections that had no room on the GPU before (`replicas/live_weights.py`)."""
@@ -342,42 +357,42 @@ class TimedWorker(VirtualWorker):
     def _messages(self) -> Handlers:
         """Return the handlers that send and receive activations and their gradients."""
         me = self.place.stage
-        by_op = defaultdict[Op, dict[int | None, Act]](dict)
+        of_op = defaultdict[Op, dict[int | None, Act]](dict)
         for name, buffers in make_buffers(me, self.spec).items():
             for op, (other, channel, _) in buffers.routes.items():
                 edge = self.pipe.edge((me, other, channel) if op.traits.sends else (other, me, channel))
-                by_op[op][name] = edge.put if op.traits.sends else edge.take
-        return {op: _by_stage(handlers) for op, handlers in by_op.items()}
+                of_op[op][name] = edge.put if op.traits.sends else edge.take
+        return {op: _by_stage(handlers) for op, handlers in of_op.items()}
 
     def _seconds(self) -> dict[Op, list[Iterator[float]]]:
         """Return the successive durations of each timed operation, by stage of the model."""
         job = self.job
         worker = self.place.stage
         stages = job.seconds_by_worker.get((self.place.pipeline, worker), job.seconds.get(self.place.host, ()))
-        by_op = {op: [_durations(stage, op) for stage in stages] for op in SLOWED}
+        of_op = {op: [_durations(stage, op) for stage in stages] for op in SLOWED}
         if job.recompute:
             twice = recomputed_stages(schedule_of(job.schedule), self.spec, worker)
             for again in (*self.spec.stages_of(worker).values(), *twice):
                 for op in (Op.BACKWARD, Op.BACKWARD_INPUTS):
-                    by_op[op][again] = map(add, _durations(stages[again], Op.FORWARD), by_op[op][again])
+                    of_op[op][again] = map(add, _durations(stages[again], Op.FORWARD), of_op[op][again])
         if job.batch_shares:
             share = job.batch_shares[self.place.pipeline] * self.run.job.microbatches / job.microbatches
-            by_op = {
-                op: [(share * duration for duration in stage) for stage in seconds] for op, seconds in by_op.items()
+            of_op = {
+                op: [(share * duration for duration in stage) for stage in seconds] for op, seconds in of_op.items()
             }
         updates = [stages[index].get(Op.UPDATE, 0.0) for index in self.spec.stages_of(worker).values()]
         if any(updates) and (cost := prediction_cost(worker, self.spec)):
             predictions = (cost * update_s for update_s in _together(tuple(updates)))
-            by_op[Op.PREDICT_WEIGHTS] = [predictions]
+            of_op[Op.PREDICT_WEIGHTS] = [predictions]
         if job.compression_s:
             updates += [job.compression_s[section] for section in self.sections]
         cores = job.cores.get(self.place.host)
         if cores is not None:
-            by_op = {
-                op: [self._jittered(durations, cores.spread) for durations in seconds] for op, seconds in by_op.items()
+            of_op = {
+                op: [self._jittered(durations, cores.spread) for durations in seconds] for op, seconds in of_op.items()
             }
             updates.append(self._reduced_bytes() / cores.reduce_bytes_per_s)
-        return by_op | ({Op.UPDATE: [_together(updates)] * len(stages)} if any(updates) else {})
+        return of_op | ({Op.UPDATE: [_together(updates)] * len(stages)} if any(updates) else {})
 
     def _jittered(self, seconds: Iterator[float], spread: float) -> Iterator[float]:
         """Add jitter to durations; the forwards and backwards of one batch get the same factor."""

@@ -42,9 +42,9 @@ class BestWeights:
         """Copy the stage's own and borrowed weights, replacing the earlier copy."""
         with self._guard:
             self._copies.clear()  # first, so that two copies are never in memory
-            borrowed = self._stage.borrowed_state() | self._stage.frozen_copies()
+            borrowed = self._stage.state.borrowed_state() | self._stage.state.frozen_copies()
             live = self._weights.tensors() | by_reference(self._stage, borrowed)
-            self._copies = self._stage.copy_state(live)
+            self._copies = self._stage.state.copy_state(live)
             self._values = self._weights.values()
             self.step = step
 
@@ -69,7 +69,7 @@ class BestWeights:
         if not offered:
             return {}
         aliases = (f"model.{name}" for name, _, _ in parameter_refs(stage.modules))
-        local_names = (*stage.model_state(), *stage.borrowed_state(), *stage.homes(), *aliases)
+        local_names = (*stage.state.model_state(), *stage.state.borrowed_state(), *stage.state.homes(), *aliases)
         local_modules = {BEST + name.rpartition(".")[0] for name in local_names}
         targets = {}
         for name in offered:

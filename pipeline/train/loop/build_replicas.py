@@ -172,7 +172,7 @@ def make_sync_components(
 
         def rejoined() -> None:
             if plan.settings.amp == "fp16":
-                _agree_on_loss_scale(stage.scaler, collectives)
+                _agree_on_loss_scale(stage.updater.scaler, collectives)
             on_rejoin()
 
         for health in builder.healths:
@@ -348,12 +348,12 @@ def _stage_parts(plan: RunPlan, stage: Stage, vector: StageVector, guard: Abstra
         early_gradients=lambda background, send: EarlyGradients(
             stage.weights, vector, late=stage.late_gradient_names, send=send, background=background
         ),
-        updates_separately=stage.optimizer_keys is not None and len(stage.weights.newest.flats) == 1,
+        updates_separately=stage.updater.optimizer_keys is not None and len(stage.weights.newest.flats) == 1,
         may_skip_parameters=True,
-        has_momentum=stage.optimizer_keys != frozenset() or clips_by_lagged_norm or has_own_scale,
-        scaler=stage.scaler if has_own_scale else None,
+        has_momentum=stage.updater.optimizer_keys != frozenset() or clips_by_lagged_norm or has_own_scale,
+        scaler=stage.updater.scaler if has_own_scale else None,
         wrap_reducer=wrap_reducer,
-        is_hooked=lambda: has_post_hook(stage.optimizer) or has_global_post_hook(),
+        is_hooked=lambda: has_post_hook(stage.updater.optimizer) or has_global_post_hook(),
     )
 
 

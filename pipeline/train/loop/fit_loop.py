@@ -27,10 +27,9 @@ from pipeline.coordination.rpc.errors import JobOver
 from pipeline.core.config.base import FIT
 from pipeline.core.log import get_logger
 from pipeline.errors import CoordinatorLost, Fenced, TooFewReplicas, UserError, attempt
-from pipeline.loading.augmented import attach_augmentation
 from pipeline.loading.batch_assignment import BatchAssignment
 from pipeline.loading.epochs import DataPosition, Segments
-from pipeline.loading.loader import InputSupply, KeptFeeds, MicrobatchSampler, TargetSupply, is_read_with_inputs
+from pipeline.loading.loader import KeptFeeds, TargetSupply, is_read_with_inputs
 from pipeline.loading.loader_options import loader_options_of
 from pipeline.loading.sampler import TrainSampler
 from pipeline.loading.sent_targets import HOST_MEMORY_SHARE, Updates
@@ -42,7 +41,7 @@ from pipeline.report.live_batch import LiveBatch
 from pipeline.report.metrics_logger import run_name
 from pipeline.report.training_log import NullTrainingLog, SynchronousExchange, TrainingLog
 from pipeline.schedules import program as schedules
-from pipeline.stage.protocols import HandBack, Inputs
+from pipeline.stage.protocols import HandBack
 from pipeline.sync import make_synchroniser
 from pipeline.train.evaluation.best_weights import BestWeights
 from pipeline.train.evaluation.callbacks import TrainerControl
@@ -50,6 +49,7 @@ from pipeline.train.evaluation.evaluator import PredictionOutput, Shard, prefixe
 from pipeline.train.evaluation.monitor import Monitor
 from pipeline.train.loop.averaged_weights import ForAverage, describe_average, make_weight_average
 from pipeline.train.loop.build_replicas import plan_segments
+from pipeline.train.loop.feeds import SegmentFeed
 from pipeline.train.loop.interrupts import Interrupts
 from pipeline.train.loop.run_lines import log_changed_options, log_export_command, log_schedule
 from pipeline.train.loop.session import Session, Vote
@@ -60,7 +60,6 @@ from pipeline.train.plan import Split, batching_of, is_stream
 from pipeline.train.run_setup import describe_setup
 from pipeline.train.saving.stateful import Stateful
 from pipeline.train.start_report import describe_updates
-from pipeline.transport.protocol import Tensors
 
 logger = get_logger(__name__)
 
@@ -80,7 +79,7 @@ class FitLoop(Worker):
         self._has_validated = False  # whether a validation has succeeded since this start
         self.assignment: BatchAssignment  # the current segment's batches
         self.job_ended = False  # whether the job has ended without this rank
-        self._supplied: MicrobatchSampler | None = None  # the sampler that the data loaders follow
+        self._feed: SegmentFeed | None = None
         self._hand_back: HandBack | None = None  # the current segment's hand-back of batches
         self._stop_position: DataPosition | None = None  # set if batches were handed back from among trained ones
         self._bytes_logged: Mapping[str, float] = {}  # bytes sent to other replicas, up to the last sync point
@@ -95,7 +94,6 @@ class FitLoop(Worker):
         self.monitor = Monitor(self.plan, self.task, self.collectives)
         self.test_output = PredictionOutput(None, None, {})
         super().build()
-        self.stage.name_of = lambda microbatch: self.assignment.name(microbatch)
         self.checkpoints.best_steps = self.monitor.best_steps
         self.checkpoints.ends_run = lambda: self.monitor.ends_run
         self.session = Session(self)
@@ -126,7 +124,7 @@ class FitLoop(Worker):
         return self.lr_scheduler.stateful
 
     def _make_lr_scheduler(self) -> LRScheduler | UserLRScheduler:
-        user_optimizer = self.stage.user_optimizer
+        user_optimizer = self.stage.updater.user_optimizer
         if user_optimizer is not None and user_optimizer.lr_factors is None:
             return UserLRScheduler(user_optimizer, self.plan, self.task, collectives=self.collectives, guard=self.guard)
         factor = 1.0
@@ -232,11 +230,13 @@ class FitLoop(Worker):
         self.assignment = assignment
         self._counted = assignment.first
         self._spec = self.plan.spec.for_segment(assignment.first, mixed=self.replicas.mixer.step)
-        if assignment.samples is not self._supplied:
-            self._supply_data(assignment)
+        if self._feed is None or assignment.samples is not self._feed.sampler:
+            self._feed = self._open_feed(assignment)
         self._hand_back = self._make_hand_back(assignment)
+        self._feed.assignment = assignment
+        self._feed.hand_back = self._hand_back
         program = schedules.program(self.plan.schedule, self._spec, self.world.stage, assignment)
-        self.executor.run(program, self._hand_back, spec=self._spec)
+        self.executor.run(program, self._feed, self._hand_back, spec=self._spec)
         self._finish_queued_work()
         if self._average is not None:
             self._average.before_mean()
@@ -244,14 +244,11 @@ class FitLoop(Worker):
     @override
     def after_update(self, microbatch: int) -> None:
         """Count and log the optimiser step that ended with `microbatch`."""
-        if self.cuda_timer is None:
-            self._end_step()
-        else:
-            self.cuda_timer.end_step(records_next=self._needs_timeline(microbatch))
+        self.timer.end_step(records_next=self.cuda_timer is None or self._needs_timeline(microbatch))
         if self._hand_back is not None and self._hand_back.skips_update(microbatch):
             # The next round would wait for the GPU's queue, and so seem too slow to average within --grace.
-            if self.cuda_timer is not None and self.collectives.is_elastic:
-                self.cuda_timer.settle()
+            if self.collectives.is_elastic:
+                self.timer.settle()
             return
         assignment = self.assignment
         batch = microbatch // self.plan.microbatches
@@ -268,12 +265,12 @@ class FitLoop(Worker):
             batches_done = self.segments.batch(batch_index) + 1
             self.batches_left = self.step_schedule.total_batches - batches_done
             report_step(self.world, self.step_schedule.updates_after(batches_done))
-            sums = self.stage.take_sums()
+            sums = self.stage.passes.take_sums()
             if self._is_first_loss_due:
                 self._is_first_loss_due = False
                 self._log_first_loss(batches_done, sums)
             self.log.see_pipelines(batches_done, self.replicas.participants().live)
-            self.log.updated(batches_done, batch_index, sums, self.stage.grad_norm)
+            self.log.updated(batches_done, batch_index, sums, self.stage.updater.grad_norm)
             self._forecast.updated(batches_done)
 
     def _needs_timeline(self, microbatch: int) -> bool:
@@ -409,13 +406,6 @@ class FitLoop(Worker):
             is_out_of_time=is_out_of_time,
         )
         return self.replicas.make_hand_back(assignment, terms)
-
-    def _unless_handed_back(self, read: Inputs, microbatch: int) -> Tensors:
-        if self._hand_back is None or not self._hand_back.skips_inputs(microbatch):
-            return read(microbatch)
-        if self.damage is not None or is_read_with_inputs(self.task.training_data.targets):  # the last stage waits
-            read(microbatch)
-        return ()
 
     def _stop_if_handed_back(self, segment: int) -> None:
         """If the segment has left batches untrained, save without validating, and raise `Preempted`."""
@@ -641,9 +631,7 @@ class FitLoop(Worker):
 
     def _close_feeds(self) -> None:
         """End the loader processes, which would otherwise last as long as the script."""
-        self.hooks.inputs = None
-        self.hooks.targets = None
-        self._supplied = None
+        self._feed = None
         self._feeds.close()
 
     def _updates(self) -> Updates:
@@ -656,35 +644,28 @@ class FitLoop(Worker):
             can_read_again=not is_stream(self.task.training_data),
         )
 
-    def _supply_data(self, assignment: BatchAssignment) -> None:
+    def _open_feed(self, assignment: BatchAssignment) -> SegmentFeed:
         """Start supplying the inputs to the first stage, and the targets to the last."""
-        self._supplied = assignment.samples
+        world = self.world
         train = self.task.training_data
         updates = self._updates()
         feeds = self._stage_feeds(train, assignment.samples, assignment.begin, assignment.end, updates)
-        self.hooks.is_empty = lambda microbatch: self.assignment.is_empty(microbatch)
-        self.hooks.answered = feeds.answered
-        self.hooks.inputs = None
-        self.hooks.targets = None
-        if feeds.inputs is not None:
-            inputs = feeds.inputs
-            if self.world.rank in input_ranks(self.world)[:1]:  # one rank per host warns
-                inputs = self._loading.watch(inputs)
-            self.hooks.inputs = InputSupply(inputs)
-        if feeds.targets is not None:
-            targets = feeds.targets
-            last_ranks = map(self.world.last_rank_of, range(self.world.num_pipelines))
-            may_warn = self.world.rank in sorted(set(last_ranks).intersection(host_ranks(self.world)))[:1]
+        if world.rank in input_ranks(world)[:1]:  # one rank per host warns
+            feeds.inputs = self._loading.watch(feeds.inputs)
+        targets = None
+        if world.is_last_stage:
+            last_ranks = map(world.last_rank_of, range(world.num_pipelines))
+            may_warn = world.rank in sorted(set(last_ranks).intersection(host_ranks(world)))[:1]
             if may_warn and not is_read_with_inputs(train.targets):
-                targets = self._loading.watch(targets, "labels")
+                feeds.targets = self._loading.watch(feeds.targets, "labels")
             may_differ = self.task.criterion.uneven or self.collectives.is_elastic or self.plan.batch.is_unequal
             # A pipeline that takes batches on demand often ends a segment with an incomplete update.
             is_on_demand = self.collectives.is_elastic and not make_synchroniser(self.settings).equal_batches
-            self.hooks.targets = TargetSupply(
-                targets,
+            targets = TargetSupply(
+                feeds.targets,
                 self.task.criterion,
                 ends_update=updates.ends,
-                device=self.world.device,
+                device=world.device,
                 shared=self._share_counts,
                 shares=lambda microbatch: (
                     may_differ or assignment.plan.is_unequal(microbatch // self.plan.microbatches)
@@ -692,16 +673,7 @@ class FitLoop(Worker):
                 copies=lambda microbatch: self.assignment.copies(microbatch),
                 full_length=updates.length if is_on_demand and self.settings.accumulate > 1 else None,
             )
-        if self.damage is not None:
-            self.damage.attach(self.hooks, train.inputs, train.targets, assignment.samples, leaves_out=False)
-        if self.task.augmentation is not None:
-            attach_augmentation(self.hooks, self.task.augmentation, assignment.samples)
-        if self.hooks.inputs is not None:
-            self.hooks.inputs = partial(self._unless_handed_back, self.hooks.inputs)
-
-    @override
-    def rate_at(self, microbatch: int) -> float:
-        return self.lr_scheduler(self.assignment.update(microbatch))
+        return SegmentFeed(self.task, assignment, feeds, targets, damage=self.damage, rate_of=self.lr_scheduler)
 
     @override
     def data_position(self, batches: int) -> DataPosition:
@@ -727,7 +699,7 @@ class FitLoop(Worker):
             length=self.sampler.joint_length,
             rate=self.lr_scheduler.logged,
             progress=self.progress,
-            busy_s=lambda: self.executor.busy_s,
+            busy_s=self.timer.busy_s,
             device=str(self.world.device),
             run_name=collectives.agree_on_run_name(run_name(self.settings.name, now=datetime.now())),
             resumed=self.plan.resume is not None or collectives.joined_late,  # append to what others have written
@@ -741,7 +713,7 @@ class FitLoop(Worker):
 
     def _loss_scale(self) -> tuple[float, int]:
         """Return the loss scale, and the overflows to report. If replicas share gradients, only one reports them."""
-        scaler = self.stage.scaler
+        scaler = self.stage.updater.scaler
         if self.plan.spec.mixing:
             reports = self.world.pipeline % self.settings.team == 0
         else:

@@ -30,8 +30,9 @@ from pipeline.errors import Fenced, UserError
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.loading.batch_assignment import BatchIndexSource, SegmentBatches
 from pipeline.loading.epochs import START_OF_DATA, DataPosition, OpenSegments
-from pipeline.loading.loader import InputSupply, TargetSupply, pinned
+from pipeline.loading.loader import TargetSupply, pinned
 from pipeline.loading.sampler import TrainSampler
+from pipeline.loading.sent_targets import StageFeeds
 from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.boundary import from_host_data, to_host_data
 from pipeline.models.replay.cut import CutModel
@@ -43,13 +44,13 @@ from pipeline.replicas.static import StaticReplicas
 from pipeline.report.training_log import NullTrainingLog
 from pipeline.schedules import program as schedules
 from pipeline.schedules.validator import validate
-from pipeline.stage.protocols import Hooks
 from pipeline.sync import make_synchroniser
 from pipeline.train.choices.microbatches import kept_microbatches
 from pipeline.train.evaluation.evaluator import Evaluated, describe_failure
 from pipeline.train.evaluation.last_stages import transfer
-from pipeline.train.evaluation.validation import run_validation
+from pipeline.train.evaluation.validation import ValidationFeed, run_validation
 from pipeline.train.loop.build_replicas import plan_batches
+from pipeline.train.loop.feeds import StepFeed
 from pipeline.train.loop.session import Session
 from pipeline.train.loop.worker import Worker
 from pipeline.train.plan import RunPlan, Split, Task, untrimmed_size
@@ -163,9 +164,6 @@ class SteppedWorker(Worker):
         self._own_segment: tuple[int, BatchIndexSource] | None = None
         self._is_averaged = True  # whether static replicas have the same running statistics
         self._checked_lengths = {plan.microbatches}
-        self._forwards_left = 0  # forwards left in the current step
-        self._sums: dict[str, torch.Tensor] = {}  # the step's sums, in host memory once `_sums_copied` has happened
-        self._sums_copied: torch.Event | None = None
 
     @property
     def static_replicas(self) -> StaticReplicas:
@@ -174,9 +172,9 @@ class SteppedWorker(Worker):
 
     def rebuild(self, make_task: Callable[[], Task]) -> None:
         """Build the stage of static replicas again, between two steps, for a model with other trained parameters."""
-        self._wait_for_device()
+        self.timer.settle()
         old_stage = self.stage
-        for loan in old_stage.borrowed:
+        for loan in old_stage.tied.borrowed:
             loan.receive(loan.value)
         old_stage.close()
         self.replicas.close()
@@ -184,10 +182,10 @@ class SteppedWorker(Worker):
         self.task = make_task()
         self.build()
         self.stage.origins = old_stage.origins
-        self.stage.updates = old_stage.updates
-        self.stage.skipped_updates = old_stage.skipped_updates
-        self.stage.scaler.scale = old_stage.scaler.scale
-        self.stage.scaler.good_steps = old_stage.scaler.good_steps
+        self.stage.updater.updates = old_stage.updater.updates
+        self.stage.updater.skipped_updates = old_stage.updater.skipped_updates
+        self.stage.updater.scaler.scale = old_stage.updater.scaler.scale
+        self.stage.updater.scaler.good_steps = old_stage.updater.scaler.good_steps
 
     @override
     def plan_segments(self) -> tuple[OpenSegments, None]:
@@ -201,13 +199,6 @@ class SteppedWorker(Worker):
     @override
     def make_log(self) -> NullTrainingLog:
         return _CallersLog()
-
-    @override
-    def rate_at(self, microbatch: int) -> float:
-        """Return the highest rate that the caller has set, which some synchronisers need."""
-        assert self.stage.user_optimizer is not None
-        groups = self.stage.user_optimizer.optimizer.param_groups
-        return max(float(group.get("lr") or 0.0) for group in groups)  # "lr" is None if the optimiser chooses the rate
 
     @override
     def data_position(self, batches: int) -> DataPosition:
@@ -311,7 +302,7 @@ class SteppedWorker(Worker):
     def average_statistics(self) -> None:
         """Give static replicas the same buffers, if there was a step since the last call."""
         if not self._is_averaged and not self.collectives.is_elastic:
-            self._wait_for_device()
+            self.timer.settle()
             self.replicas.final_sync()
         self._is_averaged = True
 
@@ -336,11 +327,12 @@ class SteppedWorker(Worker):
         if self.collectives.is_elastic:  # static replicas have already shared buffers, after their vote on the step
             self.replicas.share_buffers()
         weights = self._from_stage(0, weights)
-        numbers = self._supply_step(inputs, weights)
+        feed = self._supply_step(inputs, weights)
+        numbers = feed.microbatches
         self.executor.share_tied_weight(numbers.start)  # only now, since the caller may have changed the weights
         spec = replace(self._spec, ties_sent_before=True)
-        self.executor.run(schedules.program(self.plan.schedule, spec, self.world.stage, numbers))
-        means = self._step_means()
+        self.executor.run(schedules.program(self.plan.schedule, spec, self.world.stage, numbers), feed)
+        means = self._step_means(feed)
         self._share_assigned_attributes()
         self.steps += 1
         self._trained = self._counted + 1
@@ -358,10 +350,6 @@ class SteppedWorker(Worker):
         else:
             self.transport.flush()
 
-    def _wait_for_device(self) -> None:
-        if self.cuda_timer is not None:
-            self.cuda_timer.settle()
-
     def _check_has_resumed(self) -> None:
         """Refuse a restart whose loop has not loaded the job's last checkpoint because this host cannot see it."""
         if self.settings.attempt is None:  # under --replan, a snapshot may replace the checkpoint
@@ -369,8 +357,8 @@ class SteppedWorker(Worker):
             if last_save is not None and self.steps < last_save.step:
                 check_visible(last_save, self.world.host)
 
-    def _supply_step(self, inputs: Sequence[Tensors], weights: Tensors) -> range:
-        """Number a step's micro-batches, and hand them to the executor."""
+    def _supply_step(self, inputs: Sequence[Tensors], weights: Tensors) -> StepFeed:
+        """Number a step's micro-batches, and return their feed."""
         microbatches = len(weights)
         # Schedules expect a step to begin at a multiple of its length.
         first = math.ceil(self._next_microbatch / microbatches) * microbatches
@@ -385,14 +373,10 @@ class SteppedWorker(Worker):
             validate(self.plan.schedule, spec, microbatches)
             self._checked_lengths.add(microbatches)
         first_name = (self.steps * self.world.num_pipelines + self.world.pipeline) * self.max_microbatches
-        self.stage.name_of = lambda microbatch: first_name + microbatch - first
         targets: Iterator[tuple[int, Tensors]] = (
             (number, (sample_weights,)) for number, sample_weights in enumerate(weights, first)
         )
-        self.hooks.inputs = InputSupply(enumerate(self._for_device(inputs), first))
-        self._forwards_left = microbatches
-        self.hooks.computed_loss = self._copy_sums_after_last
-        self.hooks.targets = TargetSupply(
+        supply = TargetSupply(
             targets,
             self.task.criterion,
             ends_update=spec.ends_update,
@@ -402,7 +386,7 @@ class SteppedWorker(Worker):
                 self.assignment.copies(self._counted * self.assignment.plan.microbatches) if self._is_in_pass else 1
             ),
         )
-        return numbers
+        return StepFeed(self.stage, numbers, self._for_device(inputs), supply, first_name=first_name)
 
     def _for_device(self, inputs: Sequence[Tensors]) -> Iterator[Tensors]:
         """Pin each micro-batch when it is loaded, since a copy from pageable memory would wait for the GPU."""
@@ -410,22 +394,11 @@ class SteppedWorker(Worker):
 
     @override
     def after_update(self, microbatch: int) -> None:
-        self._end_step()
+        self.timer.end_step(records_next=bool(self.settings.trace))
 
-    def _copy_sums_after_last(self, microbatch: int) -> None:
-        """After a step's last forward, queue the copy of its sums to the host, ahead of the backward pass."""
-        self._forwards_left -= 1
-        if self._forwards_left:
-            return
-        self._sums = {name: value.to("cpu", non_blocking=True) for name, value in self.stage.take_sums().items()}
-        if self.world.device.type == "cuda":
-            self._sums_copied = torch.cuda.current_stream(self.world.device).record_event()
-
-    def _step_means(self) -> dict[str, float]:
+    def _step_means(self, feed: StepFeed) -> dict[str, float]:
         criterion = self.task.criterion
-        if self._sums_copied is not None:
-            device_waiter(self.world).wait_event(self._sums_copied, "a forward pass")
-        sums = self._sums
+        sums = feed.sums(device_waiter(self.world))
         local_sums = torch.tensor([float(sums.get(name, 0.0)) for name in criterion.names], dtype=torch.float64)
         (values,) = self._from_stage(self.world.last_worker, (local_sums,))
         means = criterion.means(dict(zip(criterion.names, values.tolist(), strict=True)))
@@ -489,13 +462,10 @@ class SteppedWorker(Worker):
         """
         world = self.world
         weights = self._from_stage(0, weights)
-        hooks = Hooks(
-            inputs=InputSupply(enumerate(self._for_device(inputs))),
-            targets=lambda k: ((weights[k].to(world.device, non_blocking=True),), None),
-        )
+        feeds = StageFeeds(enumerate(self._for_device(inputs)), enumerate(zip(weights)))
         program = schedules.forward_only(self.plan.spec, world.stage, range(len(weights)))
         with recorder.recording():
-            return run_validation(self.executor, self.transport, program, hooks)
+            return run_validation(self.executor, [program], ValidationFeed(feeds, world.device))
 
     def forward(
         self, inputs: Sequence[Tensors], weights: Tensors, recorder: OutputRecorder

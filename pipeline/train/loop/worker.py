@@ -7,7 +7,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cached_property, partial
 from math import ceil
 from statistics import fmean
@@ -20,18 +20,16 @@ import torch
 from pipeline.checkpointing.divergence import DivergenceCheck
 from pipeline.cluster.hardware.cpu_limits import threads_per_worker
 from pipeline.cluster.world import World
-from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.attempt import current_attempt
+from pipeline.core.observers import Observer
 from pipeline.core.trace import ROUND, STALL, Recorder, Span, shift
 from pipeline.datasets.base import BatchSamples
 from pipeline.errors import UserError
-from pipeline.hetero.emulator.device import EmulatedDevice
 from pipeline.hetero.slowdowns import Slowdowns
-from pipeline.hetero.straggler import Straggler, make_straggler, slowed
+from pipeline.hetero.straggler import Straggler, make_straggler
 from pipeline.loading.damaged import DamageReports, WithStandIns
 from pipeline.loading.epochs import DataPosition, OpenSegments, Segments
 from pipeline.loading.loader import (
-    Feed,
     KeptFeeds,
     MicrobatchFeed,
     MicrobatchSampler,
@@ -40,7 +38,7 @@ from pipeline.loading.loader import (
 from pipeline.loading.loader_options import loader_options_of
 from pipeline.loading.loader_tuning import LoadingMonitor, default_loader_workers, seconds_per_sample
 from pipeline.loading.sampler import TrainSampler, ValidationSampler
-from pipeline.loading.sent_targets import SentTargets, Updates
+from pipeline.loading.sent_targets import SentTargets, StageFeeds, Updates
 from pipeline.loading.stream_processes import feed_options
 from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.labels import LateChecks
@@ -62,11 +60,11 @@ from pipeline.stage.build import make_stage
 from pipeline.stage.cuda_timer import REFERENCE_BACKWARDS, CudaTimer, make_cuda_timer
 from pipeline.stage.executor import Executor, look_ahead_for
 from pipeline.stage.gpu_progress import GpuProgress
-from pipeline.stage.protocols import Hooks
-from pipeline.stage.run_ahead import run_ahead_limit
+from pipeline.stage.host_timer import HostTimer
+from pipeline.stage.run_ahead import RunAheadLimit
 from pipeline.stage.sections import split_stage
 from pipeline.stage.stage import Stage, StageOptions
-from pipeline.stage.update_pace import UpdatePace, update_pace
+from pipeline.stage.update_pace import update_pace
 from pipeline.sync.model_averaging.adpsgd import AdPsgd
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.registry import ALLREDUCE, SERVED
@@ -74,7 +72,12 @@ from pipeline.train.checks.precision import check_16_bit_updates
 from pipeline.train.checks.sections import check_sections
 from pipeline.train.emulated import emulated_device
 from pipeline.train.evaluation.evaluator import Evaluator
-from pipeline.train.evaluation.validation import run_interruptible_validation, run_validation, validation_hooks
+from pipeline.train.evaluation.validation import (
+    UndamagedFeed,
+    ValidationFeed,
+    run_interruptible_validation,
+    run_validation,
+)
 from pipeline.train.loop.activity import with_activity
 from pipeline.train.loop.build_replicas import make_sync_components
 from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Split, Task, is_stream, sampler_order
@@ -97,15 +100,6 @@ from pipeline.transport.protocol import Tensors, Transport
 TRACED_ACTIONS = 100_000  # kept per rank by --trace, about 20 MB
 
 
-@dataclass
-class StageFeeds:
-    """A worker's feeds: inputs if it has the first stage, targets if it has the last, and `Hooks.answered`."""
-
-    inputs: Feed | None = None
-    targets: Feed | None = None
-    answered: Callable[[int], None] | None = None
-
-
 class Worker(ABC):
     """One rank of a training run. `slowdowns` are the slowdowns that --hetero simulates."""
 
@@ -125,8 +119,6 @@ class Worker(ABC):
         self.world.last_worker = plan.spec.last_worker
         self.samples = 0  # samples trained by this pipeline
         self.seconds = 0.0  # time spent on training
-        self._host_reduce_s = 0.0  # part of `seconds` spent waiting for the replicas' counts and gradients
-        self._counts_wait_s = 0.0  # time spent waiting for counts since the last reduction
         self.guard = RLock()  # held while the weights change, and while they are copied
         self._has_warned_of_rounds = False
         self._counted = 0  # batches that `samples` includes
@@ -150,7 +142,9 @@ class Worker(ABC):
         self._training_thread = get_ident()
         self._gpu_progress: GpuProgress | None = None
         if self.world.device.type == "cuda":
-            self._gpu_progress = GpuProgress(torch.cuda.current_stream(self.world.device))
+            self._gpu_progress = GpuProgress(
+                torch.cuda.current_stream(self.world.device), worker=self.world.stage, pipeline=self.world.pipeline
+            )
         self.build()
         if self.world.control is not None:
             self.world.control.add_status_provider(self.status)
@@ -165,10 +159,6 @@ class Worker(ABC):
     @abstractmethod
     def after_update(self, microbatch: int) -> None:
         """Account for the optimiser step that ended with `microbatch`; the executor calls this on every rank."""
-
-    @abstractmethod
-    def rate_at(self, microbatch: int) -> float:
-        """Return the learning rate of the update that `microbatch` belongs to."""
 
     @abstractmethod
     def data_position(self, batches: int) -> DataPosition:
@@ -206,16 +196,9 @@ class Worker(ABC):
         Call this before a step's first message. A rank that exits with a message under way makes its peer report a
         lost connection instead of the refusal.
         """
-        optimizer = self.stage.user_optimizer
+        optimizer = self.stage.updater.user_optimizer
         if optimizer is not None and optimizer.refusal is not None:
             raise UserError(optimizer.refusal)
-
-    def _end_step(self) -> None:
-        """End a step of the timeline; a GPU records the next step only for --trace."""
-        if self.cuda_timer is None:
-            self.recorder.end_step()
-        else:
-            self.cuda_timer.end_step(records_next=bool(self.settings.trace))
 
     @contextmanager
     def training_time(self) -> Iterator[None]:
@@ -233,8 +216,7 @@ class Worker(ABC):
     def _finish_queued_work(self) -> None:
         """Wait until all that was sent has left, and the device is idle."""
         self.transport.flush()
-        if self.cuda_timer is not None:
-            self.cuda_timer.settle()
+        self.timer.settle()
 
     def _validate(
         self, *, data: Split, pipelines: int, pipeline: int, interruptible: bool = False
@@ -256,17 +238,15 @@ class Worker(ABC):
         if bucket_size is not None:
             sampler = sampler.in_batches_of(bucket_size)
         feeds = self._stage_feeds(data, sampler, 0, None, Updates())
-        hooks = validation_hooks(feeds.inputs, feeds.targets, device=world.device)
-        hooks.answered = feeds.answered
-        if self.damage is not None:
-            self.damage.attach(hooks, data.inputs, data.targets, sampler, leaves_out=True)
+        if self.damage is None:
+            feed = ValidationFeed(feeds, world.device)
+        else:
+            feed = UndamagedFeed(feeds, world.device, self.damage, data, sampler)
+        spec = self.plan.spec
         if interruptible:
             give_up = self.gives_up_validation
-            return run_interruptible_validation(
-                self.executor, self.transport, self.plan.spec, hooks, batches=sampler.count, give_up=give_up
-            )
-        program = schedules.forward_only(self.plan.spec, world.stage, range(sampler.count))
-        return run_validation(self.executor, self.transport, program, hooks)
+            return run_interruptible_validation(self.executor, spec, feed, batches=sampler.count, give_up=give_up)
+        return run_validation(self.executor, [schedules.forward_only(spec, world.stage, range(sampler.count))], feed)
 
     @cached_property
     def _workers(self) -> int:
@@ -319,7 +299,7 @@ class Worker(ABC):
                 feed = kept_feeds.first_of(data.inputs, data.targets, feed, is_held=is_held)
                 feed.follow(sampler, start, stop)
             feeds.inputs = sent.inputs(feed) if sent else iter(feed)
-            feeds.answered = sent.confirm if sent else None
+            feeds.sent = sent
         if world.is_last_stage:
             feeds.targets = sent.targets(start, pin_memory=is_on_gpu) if sent else iter(make_feed(targets))
         return feeds
@@ -344,7 +324,7 @@ class Worker(ABC):
             "device": str(self.world.device),
             "trains": self.live_stats.trains,
             "updates": self.live_stats.updates,
-            "step": self.stage.updates + self.stage.skipped_updates,
+            "step": self.stage.updater.updates + self.stage.updater.skipped_updates,
             "computed": self.live_stats.computed(),
             "loading": self.live_stats.loading(),
             "trained": self.live_stats.trained(),
@@ -377,7 +357,7 @@ class Worker(ABC):
             stage=self.world.stage,
             samples=self.samples,
             seconds=self.seconds,
-            busy_s=self.executor.busy_s,
+            busy_s=self.timer.busy_s(),
             reduce_s=self._reduce_s(),
             versions=self.stage.weights.versions,
             peak_bytes=peak_memory_bytes(str(self.world.device)),
@@ -426,36 +406,14 @@ class Worker(ABC):
         """Return the time spent waiting for all-reduce, if the replicas use it; device time on a GPU."""
         if self.collectives.is_elastic or self.world.num_pipelines == 1:
             return None
-        return self._host_reduce_s if self.cuda_timer is None else self.cuda_timer.reduce_s()
-
-    def _timing_reduce(self, handlers: Handlers) -> Handlers:
-        reduce = handlers[Op.REDUCE]
-
-        def timed(action: Action) -> None:
-            started = perf_counter()
-            reduce(action)
-            waited_s = perf_counter() - started
-            self._host_reduce_s += waited_s
-            if self.cuda_timer is None:
-                self.live_stats.reduced(self._counts_wait_s + waited_s)
-            self._counts_wait_s = 0.0
-
-        return {**handlers, Op.REDUCE: timed}
+        return self.timer.reduce_s()
 
     def _share_counts(self, counts: Tensors) -> Tensors:
         """Average a loss's counts over the replicas. A replica that loads slowly makes the others wait here."""
-        share = partial(self.replicas.reducer.share, counts)
-        if self.cuda_timer is not None:
-            return self.cuda_timer.waiting_for_replicas(share)
-        started = perf_counter()
-        shared = share()
-        waited_s = perf_counter() - started
-        self._host_reduce_s += waited_s
-        self._counts_wait_s += waited_s
-        return shared
+        return self.timer.waiting_for_replicas(partial(self.replicas.reducer.share, counts))
 
     def _busy_and_blocked_s(self) -> tuple[float, float]:
-        return self.executor.busy_s, self._reduce_s() or self.replicas.sync_stats().get("replicas_s", 0.0)
+        return self.timer.busy_s(), self._reduce_s() or self.replicas.sync_stats().get("replicas_s", 0.0)
 
     # --- construction
 
@@ -489,15 +447,16 @@ class Worker(ABC):
         self._health = components.health
         schedule_states = self.build_lr_schedule()
         self.cuda_timer = self._make_cuda_timer()
-        self.hooks = Hooks(
-            rate_at=self.rate_at,
-            updated=self._updated,
-            record=self.recorder.record if self.cuda_timer is None else None,
+        self.timer = self.cuda_timer or HostTimer(
+            record=self.recorder.record,
+            end_step=self.recorder.end_step,
+            reduced=lambda seconds: self.live_stats.reduced(seconds),
+            paused_s=lambda: self.stage.passes.paused_s,
         )
         self.executor = self._make_executor()
         self._loading = LoadingMonitor(
             workers=self._workers,
-            busy_s=lambda: self.executor.busy_s,
+            busy_s=self.timer.busy_s,
             stages=world.num_stages,
             is_stream=task.train is not None and is_stream(task.train),
         )
@@ -565,9 +524,11 @@ class Worker(ABC):
             options=options,
             other_ties=self.plan.all_ties,
         )
-        check_splittable(stage.user_optimizer, workers=max(self.world.placement.depths), warns=self.world.pipeline == 0)
-        move_state(stage.user_optimizer, self.world)
-        check_16_bit_updates(stage.user_optimizer, stage.weights, self.world)
+        check_splittable(
+            stage.updater.user_optimizer, workers=max(self.world.placement.depths), warns=self.world.pipeline == 0
+        )
+        move_state(stage.updater.user_optimizer, self.world)
+        check_16_bit_updates(stage.updater.user_optimizer, stage.weights, self.world)
         if stage.weights.views and settings.synchroniser in SERVED:
             view_slot, base_slot = next(iter(stage.weights.views.items()))
             view = stage.weights.slots[view_slot].name
@@ -599,70 +560,61 @@ class Worker(ABC):
         )
 
     def _make_executor(self) -> Executor:
-        timing = self.task.emulated_timing
-        device = None
-        if timing is not None:
-            device = emulated_device(timing, self.plan, pipeline=self.world.pipeline, worker=self.world.stage)
-        attempt = current_attempt(os.environ)
-        straggler = self._straggler = make_straggler(
-            self.slowdowns,
-            self.world.row[self.world.stage],
-            seed=self.settings.seed,
-            device=self.world.device,
-            waiter=device_waiter(self.world),
-            clock=device,
-            waited=lambda: self.stage.waited_s if device is None else 0.0,  # a device computes while its host waits
-            earlier_s=0.0 if attempt is None else attempt.trained_s,
-        )
+        world = self.world
         return Executor(
             self.stage,
             self.transport,
-            position=self.world.stage,
+            position=world.stage,
             spec=self.plan.spec,
-            hooks=self.hooks,
             reducer=self.replicas.reducer,
             mixer=self.replicas.mixer,
             guard=self.guard,
             ties=self.plan.ties,
-            wrap=lambda handlers: self._timing_reduce(_slowed_down(handlers, device=device, straggler=straggler)),
-            look_ahead=look_ahead_for(self.world.num_stages),
-            clock=self.cuda_timer,
-            run_ahead=run_ahead_limit(self.world.device, device_waiter(self.world)),
-            pace=self._make_pace(),
-            late_checks=LateChecks(lambda event: device_waiter(self.world).wait_event(event, "the check of labels")),
-            before_exchange=self._mark_exchange,
-            timeout_s=self.world.timeout_s,
+            observers=self._make_observers(),
+            after_update=self._updated,
+            look_ahead=look_ahead_for(world.num_stages),
+            late_checks=LateChecks(lambda event: device_waiter(world).wait_event(event, "the check of labels")),
+            timeout_s=world.timeout_s,
         )
 
-    def _make_pace(self) -> UpdatePace | None:
+    def _make_observers(self) -> list[Observer]:
+        """Return the executor's observers. The timer's spans include the delays of the observers after it."""
         world = self.world
-        if world.device.type != "cuda" or self._round_count() is None:
-            return None
-        return update_pace(world.device, device_waiter(world))
-
-    def _mark_exchange(self, peer: int) -> None:
-        if self._gpu_progress is not None:
-            first, second = sorted((self.world.stage, peer))
-            self._gpu_progress.mark(f"stages {first} and {second} in pipeline {self.world.pipeline}")
+        waiter = device_waiter(world)
+        timing = self.task.emulated_timing
+        device = None
+        if timing is not None:
+            device = emulated_device(timing, self.plan, pipeline=world.pipeline, worker=world.stage)
+        attempt = current_attempt(os.environ)
+        self._straggler = make_straggler(
+            self.slowdowns,
+            world.row[world.stage],
+            seed=self.settings.seed,
+            device=world.device,
+            waiter=waiter,
+            clock=device,
+            # An emulated device computes while its host waits.
+            paused_s=lambda: self.stage.passes.paused_s if device is None else 0.0,
+            earlier_s=0.0 if attempt is None else attempt.trained_s,
+        )
+        run_ahead = None
+        pace = None
+        if world.device.type == "cuda":
+            run_ahead = RunAheadLimit(torch.cuda.current_stream(world.device).record_event, waiter)
+            if self._round_count() is not None:
+                pace = update_pace(world.device, waiter)
+        observers = [run_ahead, self.timer, self._straggler, device, pace, self._gpu_progress]
+        return [observer for observer in observers if observer is not None]
 
 
 def _stage_states(stage: Stage) -> list[Stateful]:
     """Return the stage's stateful parts, in the order in which they are loaded."""
-    user_optimizer = stage.user_optimizer
+    user_optimizer = stage.updater.user_optimizer
     optimizer = OptimizerState(stage) if user_optimizer is None else UserOptimizerState(user_optimizer, stage.weights)
     parts: list[Stateful] = [WeightsState(stage), optimizer, UpdatesState(stage)]
     if stage.options.amp is torch.float16:
-        parts.append(LossScaleState(stage.scaler))
+        parts.append(LossScaleState(stage.updater.scaler))
     return parts
-
-
-def _slowed_down(handlers: Handlers, *, device: EmulatedDevice | None, straggler: Straggler | None) -> Handlers:
-    """Wrap the executor's handlers so that they take as long as --emulate and --hetero say."""
-    if device is not None:
-        handlers = device.wrap(handlers)
-    if straggler is not None:
-        handlers = slowed(handlers, straggler)
-    return handlers
 
 
 def host_ranks(world: World) -> list[int]:

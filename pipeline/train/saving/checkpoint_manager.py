@@ -316,7 +316,7 @@ class CheckpointManager:
             self._resume(self._plan.resume)
         elif self._settings.init is not None:
             model = self._task.model
-            live = self._stage.model_state() | self._stage.borrowed_state()
+            live = self._stage.state.model_state() | self._stage.state.borrowed_state()
             source = open_source(self._settings.init, model.config)
             partial = self._settings.init_partial
             line = load_initial_weights(
@@ -330,7 +330,7 @@ class CheckpointManager:
             )
             rank_zero_logger.info(line)
         if self._settings.saves_state:
-            self._stage.model_state(strict=True)  # refuse now what the first checkpoint could not store
+            self._stage.state.model_state(strict=True)  # refuse now what the first checkpoint could not store
 
     def _wait_for_threads(self) -> None:
         """Wait for the workers that are threads of this process, which share the memory of frozen weights."""
@@ -357,11 +357,11 @@ class CheckpointManager:
         else:
             check_same_optimizer(values["states"], self._task.optimizer, directory=resume.folder)
         targets = self._states.load_targets(shapes, dcp.read_dtypes(resume.folder))
-        dcp.load(resume.folder, targets, live=self._stage.model_state() | self._stage.borrowed_state())
+        dcp.load(resume.folder, targets, live=self._stage.state.model_state() | self._stage.state.borrowed_state())
         self._states.load(targets, values["states"])
         self._edits.after_load(reports=True)
         self._check_finished_run(values)
-        self._stage.updates = resume.updates - self._stage.skipped_updates
+        self._stage.updater.updates = resume.updates - self._stage.updater.skipped_updates
         if values["pipelines"] == self._world.num_pipelines:
             self._resumed_from = Path(resume.folder)
             self._load_unaveraged(self._resumed_from, unaveraged)
@@ -418,7 +418,7 @@ class CheckpointManager:
 
         trains = not self._settings.evaluate and self._has_batches_left
         if shapes and trains and isinstance(self._replicas, StaticReplicas):
-            live = {UNAVERAGED + name: tensor for name, tensor in self._stage.model_state().items()}
+            live = {UNAVERAGED + name: tensor for name, tensor in self._stage.state.model_state().items()}
             rows = {name: torch.empty(shapes[name], dtype=live[name].dtype) for name in shapes if name in live}
             if rows:
                 dcp.load(directory, rows)
@@ -454,7 +454,7 @@ class CheckpointManager:
         dcp.load(folder, loaded)
         with self._guard:
             others = {name: tensor for name, tensor in states.tensors().items() if not _is_left_out(name, loaded)}
-            tensors = {**self._stage.copy_state(others), **loaded}
+            tensors = {**self._stage.state.copy_state(others), **loaded}
             states.copy_from(tensors, self._replica_values(dcp.read_values(folder)))
             self._edits.after_load(reports=False)
         return True
@@ -612,7 +612,7 @@ class CheckpointManager:
             offers = stages.each(replicas.emergency_offer)
             if None in offers or len({tuple(version) for _, version in offers}) > 1:
                 return None
-            stages.each(lambda: dcp.check_finite(self._stage.model_state(), self._divergence.must_be_finite()))
+            stages.each(lambda: dcp.check_finite(self._stage.state.model_state(), self._divergence.must_be_finite()))
         return max(int(batches) for batches, _ in offers)
 
     def _save_alone(self, replicas: ElasticReplicas, batches: int, may_be_cut_off: bool) -> bool:
@@ -641,7 +641,7 @@ class CheckpointManager:
 
         def call() -> None:
             with running_users_code(self._world.timeout_s):
-                on_epoch_end(epochs, self._stage.model_state())
+                on_epoch_end(epochs, self._stage.state.model_state())
 
         self._run_on_writer(batches, call)
 
@@ -771,7 +771,7 @@ class CheckpointManager:
 
         world = self._world
         is_receiver = world.stage == receiver
-        state = self._stage.model_state()
+        state = self._stage.state.model_state()
         stages = dcp.WriterGroup(world.pipeline_group())
         target = "the final weights" if self.exports_into_out else f"--export {self._settings.export}"
 
@@ -830,7 +830,7 @@ class CheckpointManager:
         average = self._states.weight_average
         with nullcontext() if average is None else average.swapped_in():
             self._rescue_note = rescue_weights(
-                self._stage.model_state(),
+                self._stage.state.model_state(),
                 self._task.model.ties,
                 stage=world.stage,
                 stages=world.num_stages,

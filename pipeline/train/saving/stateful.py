@@ -216,13 +216,13 @@ class WeightsState:
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the state; raises `UserError` if a module's extra state cannot be stored."""
-        unset = [name for name, home in self._stage.homes().items() if home.is_unset]
-        state = base_weights.by_reference(self._stage, self._stage.model_state(strict=True))
+        unset = [name for name, home in self._stage.state.homes().items() if home.is_unset]
+        state = base_weights.by_reference(self._stage, self._stage.state.model_state(strict=True))
         return state | {_unset(name): torch.zeros(1, device="cpu") for name in unset}
 
     def _changeable(self) -> dict[str, Home]:
         """Return the buffers and the extra state whose stored shape may differ from the live one."""
-        homes = self._stage.homes()
+        homes = self._stage.state.homes()
         return {name: home for name, home in homes.items() if home.is_persistent and not home.is_statistic}
 
     def values(self) -> dict[str, Any]:
@@ -237,15 +237,15 @@ class WeightsState:
         Copies of tied parameters are included if the owner's tensor is offered. Other buffers and extra state take the
         offered shape.
         """
-        self._stage.make_writable()
-        self._stage.follow_shapes(shapes)
+        self._stage.updater.make_writable()
+        self._stage.state.follow_shapes(shapes)
 
         # Frozen weights that are stored only by reference count as offered.
         referenced = {f"model.{name.removeprefix(BASE)}" for name in shapes if name.startswith(BASE)}
         left_out = referenced - shapes.keys()
         shapes = {**shapes, **dict.fromkeys(left_out, torch.Size())}
-        borrowed = {name: tensor for name, tensor in self._stage.borrowed_state().items() if name in shapes}
-        targets = {name: tensor.data for name, tensor in (self._stage.model_state() | borrowed).items()}
+        borrowed = {name: tensor for name, tensor in self._stage.state.borrowed_state().items() if name in shapes}
+        targets = {name: tensor.data for name, tensor in (self._stage.state.model_state() | borrowed).items()}
 
         # A tied parameter need be stored under only one of its names.
         parameter_ids = [(f"model.{name}", id(parameter)) for name, _, parameter in parameter_refs(self._stage.modules)]
@@ -286,7 +286,7 @@ class WeightsState:
         for prefix, module in self._stage.modules:
             put_scales(module, tensors, f"model.{prefix}")
         names = [name for name in self._changeable() if name in tensors or _unset(name) in tensors]
-        self._stage.restore({name: tensors.get(name) for name in names})
+        self._stage.state.restore({name: tensors.get(name) for name in names})
 
 
 def weights_with_average(stage: Stage, average: WeightAverage | None) -> States:
@@ -306,13 +306,13 @@ class OptimizerState:
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
-        self._keys = state_keys(stage.optimizer)
+        self._keys = state_keys(stage.updater.optimizer)
         self.kinds = frozenset(f"optim.{key}" for key in self._keys or ())
 
     def tensors(self) -> dict[str, Tensor]:
         return {
             f"optim.{slot.name}.{key}": value
-            for slot, state in zip(self._stage.weights.slots, self._stage.optimizer_states, strict=True)
+            for slot, state in zip(self._stage.weights.slots, self._stage.updater.optimizer_states, strict=True)
             for key, value in state.items()
             if isinstance(value, Tensor)
         }
@@ -329,15 +329,15 @@ class OptimizerState:
         for name, shape in shapes.items():
             parameter, _, key = name.removeprefix("optim.").rpartition(".")
             if self.accepts(kind_of(name)) and parameter in slot_of:
-                leaf, group = self._stage.leaf_and_group(slot_of[parameter])
+                leaf, group = self._stage.updater.leaf_and_group(slot_of[parameter])
                 if self._keys is None:
                     targets[name] = allocate_state(key, shape, leaf, group)
                 else:
-                    targets[name] = built_in_state(self._stage.optimizer, key, leaf, group)
+                    targets[name] = built_in_state(self._stage.updater.optimizer, key, leaf, group)
         return targets
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        states = self._stage.optimizer_states
+        states = self._stage.updater.optimizer_states
         for state in states:
             state.clear()
         for name, tensor in tensors.items():
@@ -371,11 +371,11 @@ class UpdatesState(ValuesOnly):
         self._stage = stage
 
     def values(self) -> dict[str, Any]:
-        return {"made": self._stage.updates, "skipped": self._stage.skipped_updates}
+        return {"made": self._stage.updater.updates, "skipped": self._stage.updater.skipped_updates}
 
     def load(self, tensors: Mapping[str, Tensor], values: Mapping[str, Any]) -> None:
-        self._stage.updates = values.get("made", 0)
-        self._stage.skipped_updates = values.get("skipped", 0)
+        self._stage.updater.updates = values.get("made", 0)
+        self._stage.updater.skipped_updates = values.get("skipped", 0)
 
 
 class LossScaleState(ValuesOnly):
@@ -586,14 +586,14 @@ class StageReplicaState:
 
     def state_dict(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         with self._guard:
-            return self._stage.copy_state(self._tensors()), self._states.values()
+            return self._stage.state.copy_state(self._tensors()), self._states.values()
 
     def frozen(self) -> dict[str, Tensor]:
         tensors = self._tensors()
         return {name: tensors[name] for name in frozen_names(self._stage, tensors, finite=())}
 
     def statistics(self) -> set[str]:
-        names = {name for name, home in self._stage.homes().items() if home.is_statistic}
+        names = {name for name, home in self._stage.state.homes().items() if home.is_statistic}
         return names | {AVERAGE + name.removeprefix("model.") for name in names}
 
     def load_state_dict(self, tensors: dict[str, Tensor], values: dict[str, Any]) -> dict[str, Tensor]:
@@ -602,7 +602,7 @@ class StageReplicaState:
         return self._tensors()
 
     def _tensors(self) -> dict[str, Tensor]:
-        tensors = self._states.tensors() | base_weights.by_reference(self._stage, self._stage.frozen_copies())
+        tensors = self._states.tensors() | base_weights.by_reference(self._stage, self._stage.state.frozen_copies())
         if self._section is None:
             return tensors
         return {name: tensors[name] for name in self._section.select(tensors)}

@@ -21,8 +21,8 @@ from pipeline.stage.build import make_stage
 from pipeline.stage.executor import Executor
 from pipeline.stage.memory_estimate import estimate_memory
 from pipeline.stage.optim.factory import make_optimizer
-from pipeline.stage.protocols import Hooks
 from pipeline.zoo import make_model
+from tests.helpers.executor_parts import fed
 
 
 class ZeroTransport:
@@ -83,9 +83,9 @@ def main() -> None:
         model, counts, worker, make_optimizer("sgd", learning_rate=0.1), seed=0, criterion=criterion,
         in_flight=max_in_flight(schedule, shape, worker),
     )  # fmt: skip
-    hooks = Hooks(inputs=lambda _: model.sample(batch), targets=lambda _: (labels, criterion.count(labels)))
-    executor = Executor(stage, transport, position=worker, spec=shape, hooks=hooks)
-    executor.run(program(schedule, shape, worker, range(shape.microbatches * 4)))
+    feed = fed(inputs=lambda _: model.sample(batch), targets=lambda _: (labels, criterion.count(labels)))
+    executor = Executor(stage, transport, position=worker, spec=shape)
+    executor.run(program(schedule, shape, worker, range(shape.microbatches * 4)), feed)
     print(
         json.dumps(
             {

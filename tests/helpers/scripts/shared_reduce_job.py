@@ -22,7 +22,9 @@ class Record(RunHooks):
         self.shared = worker.replicas.reducer.uses_shared_memory
 
     def finish(self, worker):
-        weights = {name.removeprefix("model."): value.clone() for name, value in worker.stage.model_state().items()}
+        weights = {
+            name.removeprefix("model."): value.clone() for name, value in worker.stage.state.model_state().items()
+        }
         torch.save({"weights": weights, "shared": self.shared}, Path(sys.argv[1]) / f"rank{worker.world.rank}.pt")
 
 

@@ -26,7 +26,7 @@ from pipeline.analysis.what_if import (
     speed,
 )
 from pipeline.cluster.launcher_client import LauncherClient
-from pipeline.core.actions import Action, Handlers, Op
+from pipeline.core.actions import Action, Op
 from pipeline.core.clock_offset import HostClock, estimate_offset
 from pipeline.core.options.flags import from_values
 from pipeline.core.trace import Recorder, Span
@@ -47,7 +47,7 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program
 from pipeline.schedules.validator import WorkerId, simulate
 from pipeline.settings import Settings
-from pipeline.simulation.events.tracing import recorded
+from pipeline.simulation.events.tracing import SpanRecorder
 from pipeline.simulation.perf.run import TimedRun
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from tests.conftest import thorough
@@ -115,9 +115,9 @@ def timed(words: str, layout: str | Placement) -> History:
     run = TimedRun(job)
     recorders = []
 
-    def watched(place: Place, handlers: Handlers) -> Handlers:
+    def watched(place: Place) -> list[SpanRecorder]:
         recorders.append(Recorder(pipeline=place.pipeline, stage=place.stage, steps=1, actions=10_000))
-        return recorded(handlers, recorders[-1], now=run.engine.time)
+        return [SpanRecorder(recorders[-1], now=run.engine.time)]
 
     run.watched = watched
     run.run()

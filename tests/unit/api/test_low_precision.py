@@ -152,14 +152,14 @@ def test_bfloat16_replicas_move_as_far_as_float32_ones_and_end_equal(options):
 
 def test_a_mean_between_two_bfloat16_values_is_kept_on_average_and_alike_on_replicas():
     stages = [stage_of(Slope()) for _ in range(2)]
-    stages[1].updates = 5
+    stages[1].updater.updates = 5
     for vector in map(StageVector, stages):
         vector.write(vector.read() - 1e-4, alike=True)
-    assert_equal(*(stage.model_state() for stage in stages))
-    assert descent(stages[0].model_state()) == pytest.approx(1e-4, rel=0.3)
-    for stages[1].updates in range(10):
+    assert_equal(*(stage.state.model_state() for stage in stages))
+    assert descent(stages[0].state.model_state()) == pytest.approx(1e-4, rel=0.3)
+    for stages[1].updater.updates in range(10):
         vector.add(torch.full((vector.size,), -1e-4))
-    assert descent(stages[1].model_state()) == pytest.approx(11e-4, rel=0.1)
+    assert descent(stages[1].state.model_state()) == pytest.approx(11e-4, rel=0.1)
 
 
 def test_bfloat16_weights_do_not_depend_on_the_partition():

@@ -149,7 +149,7 @@ def test_a_joining_replica_takes_the_state_whatever_it_had():
     stages = [stage_of(giver), stage_of(taker)]
     stages[0].forward(0, (X[:8],))
     given, taking = (States([WeightsState(each)]) for each in stages)
-    taking.copy_from(stages[0].copy_state(given.tensors()), {})
+    taking.copy_from(stages[0].state.copy_state(given.tensors()), {})
     assert_same_state(taker.state_dict(), giver.state_dict())
     assert taker[0].waiting is None and taker[0].bank is not None
 

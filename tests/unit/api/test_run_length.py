@@ -129,7 +129,7 @@ def train_threads(size, *, stages, pipelines, **options):
     def collect(worker):
         steps.add(worker.step_schedule.updates_after(worker.batches))
         if worker.world.pipeline == 0:
-            weights.update({k.removeprefix("model."): v.clone() for k, v in worker.stage.model_state().items()})
+            weights.update({k.removeprefix("model."): v.clone() for k, v in worker.stage.state.model_state().items()})
 
     with mock.patch("pipeline.train.run.write_trace", collect):
         task = task_for_threads(Net(), InOrder(size), settings, loss=mean_loss)

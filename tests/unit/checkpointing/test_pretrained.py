@@ -40,7 +40,7 @@ def start(model: LayeredModel, counts: Sequence[int], path: Path, *, partial: bo
     stages = stages_of(model, counts)
     lines = set()
     for stage in stages:
-        live = stage.model_state() | stage.borrowed_state()
+        live = stage.state.model_state() | stage.state.borrowed_state()
         lines.add(load_initial_weights(live, model, open_source(path, model.config), partial=partial))
     (line,) = lines
     return stages, line
@@ -135,7 +135,7 @@ def test_legacy_bert_parameter_names_are_mapped(tmp_path: Path) -> None:
     torch.save(old, tmp_path / "old.bin")
     stages, line = start(bert(), (4,), tmp_path / "old.bin")
     assert "; " not in line, line
-    norm = stages[0].model_state()["model.bert.embeddings.LayerNorm.weight"]
+    norm = stages[0].state.model_state()["model.bert.embeddings.LayerNorm.weight"]
     assert torch.equal(norm, state["bert.embeddings.LayerNorm.weight"])
 
 
@@ -149,8 +149,8 @@ def test_mismatched_head_is_reinitialised_only_with_init_partial(tmp_path: Path)
         start(ours(), (3, 7), path)
     stages, line = start(ours(), (3, 7), path, partial=True)
     assert line.endswith("120 tensors; newly initialised head: fc.weight, fc.bias")
-    state = stages[1].model_state()
-    fresh = stages_of(ours(), (3, 7))[1].model_state()
+    state = stages[1].state.model_state()
+    fresh = stages_of(ours(), (3, 7))[1].state.model_state()
     assert torch.equal(state["model.fc.weight"], fresh["model.fc.weight"])
     assert torch.equal(state["model.layer4.0.conv1.weight"], source.state_dict()["layer4.0.conv1.weight"])
 

@@ -15,7 +15,7 @@ from pipeline.hetero.emulator.device import EmulatedDevice
 from pipeline.hetero.emulator.model import EmulatedBlock, EmulatedCriterion, emulated_model, samples
 from pipeline.hetero.emulator.spec import Emulation, parse_emulate
 from pipeline.hetero.parse import parse_profile
-from pipeline.hetero.straggler import make_straggler, slowed
+from pipeline.hetero.straggler import make_straggler
 from pipeline.models.layered import build_blocks
 from pipeline.models.partition import choose_partition, needs_profile
 from pipeline.placement import Place
@@ -24,6 +24,7 @@ from pipeline.stage.stage import StageOptions
 from pipeline.train.emulated import make_emulated
 from pipeline.train.run import train
 from pipeline.transport.local import local_transports
+from tests.helpers.executor_parts import observed
 from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, run_threads
 from tests.helpers.scripts.tiny_task import losses, tiny_settings
 
@@ -89,7 +90,7 @@ def test_only_forward_and_backward_take_the_emulated_time() -> None:
         done.append(action)
 
     ops = (Op.FORWARD, Op.BACKWARD, Op.UPDATE)
-    handlers = EmulatedDevice(DURATIONS_S, watch).wrap(dict.fromkeys(ops, handler))
+    handlers = observed(dict.fromkeys(ops, handler), EmulatedDevice(DURATIONS_S, watch))
     times = []
     for op in ops:
         handlers[op](Action(op, 7))
@@ -104,7 +105,7 @@ def test_real_compute_counts_towards_the_emulated_time() -> None:
     def compute(action: Action) -> None:
         watch.time_s += 0.0015
 
-    EmulatedDevice({Op.FORWARD: 0.002}, watch).wrap({Op.FORWARD: compute})[Op.FORWARD](Action(Op.FORWARD, 0))
+    observed({Op.FORWARD: compute}, EmulatedDevice({Op.FORWARD: 0.002}, watch))[Op.FORWARD](Action(Op.FORWARD, 0))
     assert watch.time_s == pytest.approx(0.002)
 
 
@@ -124,7 +125,7 @@ def run_ops(watch: FakeClock, walked: tuple[Op, ...], took_s: dict[Op, float]) -
     def handler(action: Action) -> None:
         watch.time_s += took_s.get(action.op, 0.0)
 
-    handlers = EmulatedDevice(DURATIONS_S, watch).wrap(dict.fromkeys(walked, handler))
+    handlers = observed(dict.fromkeys(walked, handler), EmulatedDevice(DURATIONS_S, watch))
     times = []
     for op in walked:
         handlers[op](Action(op, 0))
@@ -151,7 +152,7 @@ def test_slowdown_factor_is_exact_despite_oversleeping() -> None:
         parse_profile("slow:factor=2"), Place(0, 0, "w0"), seed=0, device=torch.device("cpu"), clock=device
     )
     assert straggler is not None
-    handlers = slowed(device.wrap({op: lambda action: None for op in (Op.FORWARD, Op.BACKWARD)}), straggler)
+    handlers = observed({op: lambda action: None for op in (Op.FORWARD, Op.BACKWARD)}, straggler, device)
     for microbatch in range(100):
         for op, handler in handlers.items():
             handler(Action(op, microbatch))
@@ -264,7 +265,7 @@ def test_emulated_blocks_take_their_time_each(tmp_path: Path) -> None:
 def test_an_emulated_stage_lasts_as_long_as_its_blocks() -> None:
     clock = FakeClock()
     by_stage = {0: {Op.FORWARD: 5 * DURATIONS_S[Op.FORWARD]}, 3: {Op.FORWARD: 2 * DURATIONS_S[Op.FORWARD]}}
-    forward = EmulatedDevice(DURATIONS_S, clock, by_stage=by_stage).wrap({Op.FORWARD: lambda action: None})
+    forward = observed({Op.FORWARD: lambda action: None}, EmulatedDevice(DURATIONS_S, clock, by_stage=by_stage))
     for stage, expected in ((0, 0.010), (3, 0.014)):
         forward[Op.FORWARD](Action(Op.FORWARD, 0, stage))
         assert clock.time_s == pytest.approx(expected)
@@ -281,7 +282,7 @@ def test_a_host_that_keeps_overrunning_the_emulated_times_warns_once(capsys, hos
     def compute(action: Action) -> None:
         watch.time_s += host_s[action.microbatch]
 
-    forward = EmulatedDevice({Op.FORWARD: 0.02}, watch).wrap({Op.FORWARD: compute})[Op.FORWARD]
+    forward = observed({Op.FORWARD: compute}, EmulatedDevice({Op.FORWARD: 0.02}, watch))[Op.FORWARD]
     for number in range(len(host_s)):
         forward(Action(Op.FORWARD, number))
     assert capsys.readouterr().err.count("the cores, and not the times of --emulate") == warnings

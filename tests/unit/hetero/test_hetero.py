@@ -3,7 +3,6 @@
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,13 +16,14 @@ from pipeline.hetero.emulator.precise_sleep import SpinClock
 from pipeline.hetero.load import read_profile
 from pipeline.hetero.parse import parse_profile, parse_trace
 from pipeline.hetero.slowdowns import Selector, Slowdowns, check_places
-from pipeline.hetero.straggler import Straggler, make_straggler, slowed
+from pipeline.hetero.straggler import Straggler, make_straggler
 from pipeline.hetero.throttled_transport import ThrottledTransport, throttled
 from pipeline.placement import Place
 from pipeline.settings import Settings
 from pipeline.stage.executor import Executor
 from pipeline.transport.local import LocalTransport, local_transports
 from tests.helpers import pipeline_harness as pipes
+from tests.helpers.executor_parts import observed
 from tests.helpers.pipeline_harness import Job, run_threads, small_mlp
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -274,7 +274,7 @@ class FakeClock:
 def handlers_of(watch: FakeClock, text: str, **options: Any) -> Handlers:
     straggler = Straggler(profile(text), HERE, seed=0, clock=watch, **options)
     work = {op: watch.work(2.0) for op in (Op.FORWARD, Op.BACKWARD, Op.SEND_ACTIVATION, Op.UPDATE)}
-    return slowed(work, straggler)
+    return observed(work, straggler)
 
 
 def test_stages_of_one_worker_draw_pauses_independently() -> None:
@@ -296,7 +296,9 @@ def test_forwards_and_backwards_are_slowed_and_nothing_else() -> None:
 
 def test_time_spent_waiting_for_weights_is_not_stretched() -> None:
     watch = FakeClock()
-    handlers_of(watch, "slow:factor=3", waited=lambda: 1.5)[Op.FORWARD](Action(Op.FORWARD, 0))
+    handlers_of(watch, "slow:factor=3", paused_s=lambda: 1.5 * watch.said.count("F0"))[Op.FORWARD](
+        Action(Op.FORWARD, 0)
+    )
     assert watch.said == ["F0", "wait 1"]
 
 
@@ -349,7 +351,9 @@ def test_a_slowed_pass_waits_for_the_queue_first_and_only_its_own_time_is_multip
     queued = []
     for microbatch, host_s in enumerate([0, 0, 1, 20, 0]):
         watch.time_s += host_s
-        straggler.carry_out(Action(Op.FORWARD, microbatch), lambda action: queued_s.append(2.0))
+        observed({Op.FORWARD: lambda action: queued_s.append(2.0)}, straggler)[Op.FORWARD](
+            Action(Op.FORWARD, microbatch)
+        )
         queued.append(len(queued_s))
     assert queued == [1, 2, 0, 1, 2]
     assert watch.said == ["wait 4"]
@@ -378,8 +382,12 @@ def test_slowing_down_changes_nothing_but_the_time(monkeypatch: pytest.MonkeyPat
     job = Job(model=small_mlp(), counts=(4, 4), schedule="1f1b", microbatches=2)
     _, plain = run_threads(job, local_transports(2, timeout_s=60))
     watch = FakeClock()
-    straggler = Straggler(profile("random:probability=0.5,seconds=1+slow:factor=3"), HERE, seed=0, clock=watch)
-    monkeypatch.setattr(pipes, "Executor", partial(Executor, wrap=partial(slowed, straggler=straggler)))
+    slowdowns = profile("random:probability=0.5,seconds=1+slow:factor=3")
+
+    def slowed_executor(*arguments, **options):
+        return Executor(*arguments, observers=[Straggler(slowdowns, HERE, seed=0, clock=watch)], **options)
+
+    monkeypatch.setattr(pipes, "Executor", slowed_executor)
     _, slow = run_threads(job, local_transports(2, timeout_s=60))
     assert watch.said.count("wait 1") > 0
     assert plain.keys() == slow.keys() and all(torch.equal(plain[name], slow[name]) for name in plain)

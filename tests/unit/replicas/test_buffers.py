@@ -57,7 +57,7 @@ def exchange(stages, lost=()):
 
 
 def values(stage):
-    return {name.rpartition(".")[2]: home.buffer.tolist() for name, home in stage.homes().items()}
+    return {name.rpartition(".")[2]: home.buffer.tolist() for name, home in stage.state.homes().items()}
 
 
 def test_only_what_differs_is_sent_and_caches_of_other_shapes_stay():
@@ -81,7 +81,7 @@ CHANGES = {
 def test_a_change_since_the_last_broadcast_is_noticed_until_the_next(change):
     """Static replicas compare their buffers only if one of them says that its own have changed."""
     stage = cut_stage(layer(0))
-    module = next(iter(stage.homes().values())).module
+    module = next(iter(stage.state.homes().values())).module
     buffers = SharedBuffers(stage)
     assert buffers.has_changed()  # nothing has been compared yet
     buffers.broadcast(None, are_alike=True)

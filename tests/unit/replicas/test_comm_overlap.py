@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from pipeline.cli import parse_resnet
-from pipeline.core.actions import Action, Handlers, Op, parse
+from pipeline.core.actions import parse
 from pipeline.core.peers import Group, server
 from pipeline.errors import PeerLost
 from pipeline.replicas.background import InlineRunner, ThreadRunner
@@ -26,15 +26,17 @@ from pipeline.replicas.synchroniser_reducer import SynchroniserReducer
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.stage.build import make_stage
 from pipeline.stage.executor import Executor
+from pipeline.stage.host_timer import HostTimer
 from pipeline.stage.optim.factory import make_optimizer
 from pipeline.stage.optim.gradient_stash import GradientStash
-from pipeline.stage.protocols import Hooks, NoMixer, NoReducer
+from pipeline.stage.protocols import NoMixer, NoReducer
 from pipeline.stage.stage import OptimizerFactory, Stage, StageOptions
 from pipeline.stage.weights import Weights
 from pipeline.sync import make_synchroniser
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.protocol import BaseSynchroniser
 from pipeline.transport.local import local_transports
+from tests.helpers.executor_parts import fed
 from tests.helpers.pipeline_harness import Job, assert_equal, classification_batch, run_threads, small_mlp
 from tests.unit.replicas.test_p2p import KEY, PATIENCE_S, communicators
 from tests.unit.stage.test_equivalence import bert_job, mlp_job
@@ -107,8 +109,10 @@ def test_every_optimiser_can_update_parameters_incrementally(optimizer: str) -> 
             step(stage, number)
             reducer.finish()
             stage.update(0.1 / (1 + number))
-        weights = stage.model_state().values()
-        moments = [each for state in stage.optimizer_states for each in state.values() if isinstance(each, Tensor)]
+        weights = stage.state.model_state().values()
+        moments = [
+            each for state in stage.updater.optimizer_states for each in state.values() if isinstance(each, Tensor)
+        ]
         states.append([tensor.clone() for tensor in (*weights, *moments)])
     assert all(torch.equal(one, other) for one, other in zip(*states, strict=True))
 
@@ -131,25 +135,21 @@ def test_wait_inside_a_forward_is_recorded_as_a_separate_span() -> None:
     stage = stage_of()
     spans = []
     inputs, targets = classification_batch(0)
-    hooks = Hooks(
+    feed = fed(
         inputs=lambda microbatch: inputs,
         targets=lambda microbatch: (targets, JOBS["1f1b"].criterion.count(targets)),
-        record=lambda action, start, end: spans.append((str(action), start, end)),
+        computed_loss=lambda microbatch: setattr(stage.passes, "paused_s", stage.passes.paused_s + 100.0),
     )
-
-    def waiting(handlers: Handlers) -> Handlers:
-        def forward(action: Action) -> None:
-            handlers[Op.FORWARD](action)
-            stage.waited_s = 100.0
-
-        return handlers | {Op.FORWARD: forward}
-
+    timer = HostTimer(
+        record=lambda action, start, end: spans.append((str(action), start, end)),
+        paused_s=lambda: stage.passes.paused_s,
+    )
     (transport,) = local_transports(1, timeout_s=PATIENCE_S)
-    executor = Executor(stage, transport, position=0, spec=PipelineSpec(stages=1), hooks=hooks, wrap=waiting)
-    executor.run(iter(parse("L0 F0 B0 U0 L1 F1 B1 U1")))
+    executor = Executor(stage, transport, position=0, spec=PipelineSpec(stages=1), observers=[timer])
+    executor.run(iter(parse("L0 F0 B0 U0 L1 F1 B1 U1")), feed)
     assert [name for name, *_ in spans] == ["L0", "C0", "F0", "B0", "U0", "L1", "C1", "F1", "B1", "U1"]
     assert all(end - start == pytest.approx(100.0) for name, start, end in spans if name.startswith("C"))
-    assert executor.busy_s == pytest.approx(sum(end - start for name, start, end in spans if name[0] in "FBU"))
+    assert timer.busy_s() == pytest.approx(sum(end - start for name, start, end in spans if name[0] in "FBU"))
 
 
 def test_concurrent_state_copy_sees_the_complete_update() -> None:
@@ -265,11 +265,11 @@ def test_forward_starts_with_the_first_slices_of_the_mean_gradient() -> None:
             stage.update(0.1)
             mixer.updated()
         stage.chunks[0].blocks[0].module(torch.zeros(1, 12))
-        found = stage.model_state()
+        found = stage.state.model_state()
     for number in range(3):
         step(plain, number)
         plain.update(0.1)
-    assert_equal(found, plain.model_state(), tolerance=0)
+    assert_equal(found, plain.state.model_state(), tolerance=0)
 
 
 def test_forward_starts_with_the_first_slices_of_the_servers_weights() -> None:
@@ -292,9 +292,9 @@ def test_forward_starts_with_the_first_slices_of_the_servers_weights() -> None:
                     store.ask()
                 mixer.mix()
             stage.chunks[0].blocks[0].module(torch.zeros(1, 12))
-            states.append({name: tensor.clone() for name, tensor in stage.model_state().items()})
+            states.append({name: tensor.clone() for name, tensor in stage.state.model_state().items()})
     assert_equal(*states, tolerance=0)
-    assert all(not torch.equal(states[0][name], begun) for name, begun in stage_of().model_state().items())
+    assert all(not torch.equal(states[0][name], begun) for name, begun in stage_of().state.model_state().items())
 
 
 class CountingStore(ShardStore):
@@ -334,7 +334,7 @@ def trained_on_servers(kind: type[Mixer], late: frozenset[str] | None) -> tuple[
             mixer.updated()
             mixer.wait()
             mixer.mix()
-        state = {name: tensor.clone() for name, tensor in stage.model_state().items()}
+        state = {name: tensor.clone() for name, tensor in stage.state.model_state().items()}
         runner.start(lambda: None).result()
     assert {changes for *_, changes in store.ledger()} == {3}
     return state, parts

@@ -25,7 +25,6 @@ from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import program
 from pipeline.stage.build import make_stage
 from pipeline.stage.executor import Executor
-from pipeline.stage.protocols import Hooks
 from pipeline.stage.stage import Stage
 from pipeline.sync.comm_ops import Payload
 from pipeline.sync.model_averaging.adpsgd import AdPsgd
@@ -36,6 +35,7 @@ from pipeline.sync.protocol import BaseSynchroniser
 from pipeline.sync.timing import Timing
 from pipeline.train.lr.schedules import cosine, warm_up
 from pipeline.transport.local import local_transports
+from tests.helpers.executor_parts import fed
 from tests.helpers.pipeline_harness import Job, Unsplit, assert_equal, small_mlp
 from tests.unit.replicas.test_background_mixer import normalised_stage
 
@@ -333,15 +333,15 @@ def plain_stage(job: Job) -> Stage:
 
 def train(job: Job, stage: Stage, mixer: Any, samples: Callable[[int], int]) -> None:
     """Run all updates of one replica; `samples` maps its micro-batch numbers to those of the job."""
-    hooks = Hooks(
+    feed = fed(
         inputs=lambda m: job.batch(samples(m))[0],
         targets=lambda m: (job.batch(samples(m))[1], job.criterion.count(job.batch(samples(m))[1])),
         learning_rate=RATE,
     )
     end = local_transports(1)[0]
     shape = PipelineSpec(stages=1, mixing=True)
-    executor = Executor(stage, end, position=0, spec=shape, hooks=hooks, mixer=mixer)
-    executor.run(program(SCHEDULES["dp"], shape, 0, range(UPDATES)))
+    executor = Executor(stage, end, position=0, spec=shape, mixer=mixer)
+    executor.run(program(SCHEDULES["dp"], shape, 0, range(UPDATES)), feed)
     mixer.drain()
     mixer.close()
 
@@ -395,4 +395,4 @@ def test_slowmo_after_every_step_equals_its_recurrence() -> None:
             p.data.sub_(u, alpha=alpha * RATE(step))
             p.grad = None
     for stage in stages:
-        assert_equal(stage.model_state(), unsplit.state(), tolerance=2e-5)
+        assert_equal(stage.state.model_state(), unsplit.state(), tolerance=2e-5)

@@ -54,7 +54,7 @@ def test_zero_learning_rate_keeps_the_momentum() -> None:
     policy.before()
     start(stage, 0)
     finish(stage, 0)
-    before = [state["momentum_buffer"].clone() for state in stage.optimizer_states]
+    before = [state["momentum_buffer"].clone() for state in stage.updater.optimizer_states]
     policy.mixed(0.0)
-    now = [state["momentum_buffer"] for state in stage.optimizer_states]
+    now = [state["momentum_buffer"] for state in stage.updater.optimizer_states]
     assert before and all(map(torch.equal, before, now))

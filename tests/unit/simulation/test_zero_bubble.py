@@ -8,6 +8,7 @@ from pipeline.core.actions import Action, Op
 from pipeline.hetero.emulator.device import EmulatedDevice
 from pipeline.hetero.slowdowns import Pause, Selector
 from pipeline.placement import Place, grid
+from tests.helpers.executor_parts import observed
 from tests.unit.models.test_profiler import BLOCK, memories
 from tests.unit.simulation.test_prediction import EMULATED, predicted, write_profile
 
@@ -43,7 +44,9 @@ def test_an_emulated_device_gives_each_half_of_a_backward_half_its_time():
             self.time = moment
 
     clock = Clock()
-    handlers = EmulatedDevice({Op.FORWARD: 1.0, Op.BACKWARD: 3.0}, clock).wrap(dict.fromkeys(Op, lambda action: None))
+    handlers = observed(
+        dict.fromkeys(Op, lambda action: None), EmulatedDevice({Op.FORWARD: 1.0, Op.BACKWARD: 3.0}, clock)
+    )
     for op, end in ((Op.BACKWARD_INPUTS, 1.5), (Op.BACKWARD_WEIGHTS, 3.0), (Op.BACKWARD, 6.0)):
         handlers[op](Action(op, 0))
         assert clock.time == end

@@ -26,7 +26,7 @@ def test_make_stage_finds_the_shared_parameters_once_and_copies_the_owner_s_valu
         last = build.make_stage(model, counts, 1, optimizer, seed=0, criterion=None)
     assert spy.call_count == 1
     name = "model.bert.embeddings.word_embeddings.weight"
-    torch.testing.assert_close(last.borrowed_state(), {name: first.model_state()[name]}, rtol=0, atol=0)
+    torch.testing.assert_close(last.state.borrowed_state(), {name: first.state.model_state()[name]}, rtol=0, atol=0)
 
 
 def test_the_registry_describes_exactly_the_optimisers_that_exist() -> None:

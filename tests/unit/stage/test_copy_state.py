@@ -50,7 +50,7 @@ def concurrent_copy(module: Counted, stage: Stage, act: Callable[[], object]) ->
     copied = threading.Event()
 
     def take_copy() -> dict[str, Tensor]:
-        taken = stage.copy_state(stage.model_state())
+        taken = stage.state.copy_state(stage.state.model_state())
         copied.set()
         return taken
 
@@ -71,7 +71,7 @@ def test_copy_waits_for_the_running_forward() -> None:
     stage.forward(0, (torch.ones(1),))
     copy = concurrent_copy(module, stage, lambda: stage.forward(1, (torch.ones(1),)))
     assert copy["model.block.before"] == copy["model.block.after"] == 2
-    assert copy.keys() == stage.model_state().keys()
+    assert copy.keys() == stage.state.model_state().keys()
 
 
 def test_copy_does_not_see_buffer_updates_of_a_recomputation() -> None:
@@ -85,7 +85,7 @@ def test_copy_does_not_see_buffer_updates_of_a_recomputation() -> None:
 def test_forward_is_blocked_only_while_buffers_are_copied() -> None:
     module = Counted()
     stage = stage_of(module)
-    live = stage.model_state()
+    live = stage.state.model_state()
     forwards: list[int] = []
 
     class Slow(dict[str, Tensor]):
@@ -99,7 +99,7 @@ def test_forward_is_blocked_only_while_buffers_are_copied() -> None:
                     thread.join(SOON_S)
                 yield name, tensor
 
-    copy = stage.copy_state(Slow(live))
+    copy = stage.state.copy_state(Slow(live))
     assert forwards == [1]
     assert copy["model.block.before"] == copy["model.block.after"] == 0
     assert module.before == 1
@@ -107,8 +107,8 @@ def test_forward_is_blocked_only_while_buffers_are_copied() -> None:
 
 def test_copy_does_not_alias_the_stage() -> None:
     stage = stage_of(nn.BatchNorm2d(2))
-    copy = stage.copy_state(stage.model_state())
+    copy = stage.state.copy_state(stage.state.model_state())
     assert copy["model.block.num_batches_tracked"] == 0 and copy["model.block.num_batches_tracked"].shape == ()
     stage.forward(0, (torch.randn(4, 2, 3, 3),))
-    assert stage.model_state()["model.block.num_batches_tracked"] == 1
+    assert stage.state.model_state()["model.block.num_batches_tracked"] == 1
     assert copy["model.block.num_batches_tracked"] == 0 and not copy["model.block.running_mean"].any()

@@ -15,8 +15,9 @@ from pipeline.schedules.program import forward_only, program
 from pipeline.stage.build import make_stage
 from pipeline.stage.cuda_timer import CudaTimer
 from pipeline.stage.executor import Executor
-from pipeline.stage.protocols import Hooks
+from pipeline.stage.host_timer import HostTimer
 from pipeline.transport.local import local_transports
+from tests.helpers.executor_parts import observed
 from tests.helpers.pipeline_harness import OPTIMIZERS, Job, cuts, small_mlp
 
 
@@ -70,7 +71,7 @@ class Bench:
 
     def act(self, text: str, seconds: float) -> None:
         (action,) = parse(text)
-        handlers = self.clock.timed({action.op: lambda action: self.device.launch(seconds)})
+        handlers = observed({action.op: lambda action: self.device.launch(seconds)}, self.clock)
         handlers[action.op](action)
 
     def spans(self) -> list[tuple[str, float, float]]:
@@ -211,9 +212,12 @@ def test_programs_of_one_step_are_sampled_as_one_series() -> None:
     assert bench.clock.busy_s() == pytest.approx(2.0)
 
 
-def executor_on(device: Device, clock: CudaTimer | None, hooks: Hooks) -> Executor:
+JOB = Job(model=small_mlp(), counts=cuts(8, 1), schedule="1f1b", batches=9)
+
+
+def executor_on(device: Device, timer, after_update) -> Executor:
     """Return an executor whose forwards take 1 s, backwards 2 s and updates 0.5 s on `device`."""
-    job = Job(model=small_mlp(), counts=cuts(8, 1), schedule="1f1b", batches=9)
+    job = JOB
     seconds = {"forward": 1.0, "backward": 2.0, "update": 0.5, "evaluate": 4.0}
 
     class Slow:
@@ -229,31 +233,35 @@ def executor_on(device: Device, clock: CudaTimer | None, hooks: Hooks) -> Execut
         make_stage(job.model, job.counts, 0, OPTIMIZERS["sgd"],
                    seed=0, criterion=job.criterion)
     )  # fmt: skip
-    hooks.inputs = lambda m: job.batch(m)[0]
-    hooks.targets = lambda m: (job.batch(m)[1], job.counts_of(m))
-    return Executor(stage, local_transports(1)[0], position=0, spec=PipelineSpec(stages=1), hooks=hooks, clock=clock)
+    return Executor(
+        stage,
+        local_transports(1)[0],
+        position=0,
+        spec=PipelineSpec(stages=1),
+        observers=[timer],
+        after_update=after_update,
+    )
 
 
 def test_executor_with_a_timer_reports_the_devices_busy_time() -> None:
     bench = Bench()
-    executor = executor_on(bench.device, bench.clock, Hooks(updated=lambda microbatch: bench.clock.end_step()))
-    executor.run(program(SCHEDULES["1f1b"], PipelineSpec(stages=1, microbatches=2), 0, range(4)))
+    executor = executor_on(bench.device, bench.clock, lambda microbatch: bench.clock.end_step())
+    executor.run(program(SCHEDULES["1f1b"], PipelineSpec(stages=1, microbatches=2), 0, range(4)), JOB.feed())
     bench.clock.settle()
-    assert executor.busy_s == 4 * 3.0 + 2 * 0.5
+    assert bench.clock.busy_s() == 4 * 3.0 + 2 * 0.5
     actions = [text for text, _, _ in bench.spans() if text[0] in "FBU"]
     assert actions == ["F0", "B0", "F1", "B1", "U1", "F2", "B2", "F3", "B3", "U3"]
-    executor.evaluate(forward_only(PipelineSpec(stages=1), 0, range(1)))
-    assert executor.busy_s == 4 * 3.0 + 2 * 0.5, "a validation is no training"
+    executor.evaluate([forward_only(PipelineSpec(stages=1), 0, range(1))], JOB.feed())
+    assert bench.clock.busy_s() == 4 * 3.0 + 2 * 0.5, "a validation is no training"
 
 
 def test_busy_time_is_known_while_the_program_runs() -> None:
     seen: list[float] = []
     recorded: list[Action] = []
-    hooks = Hooks(record=lambda action, start, end: recorded.append(action))
-    executor = executor_on(Device(), None, hooks)
-    hooks.updated = lambda microbatch: seen.append(executor.busy_s)
-    executor.run(program(SCHEDULES["1f1b"], PipelineSpec(stages=1), 0, range(3)))
-    assert 0 < seen[0] < seen[1] < seen[2] == executor.busy_s
+    timer = HostTimer(record=lambda action, start, end: recorded.append(action))
+    executor = executor_on(Device(), timer, lambda microbatch: seen.append(timer.busy_s()))
+    executor.run(program(SCHEDULES["1f1b"], PipelineSpec(stages=1), 0, range(3)), JOB.feed())
+    assert 0 < seen[0] < seen[1] < seen[2] == timer.busy_s()
     assert recorded[-1] == Action(Op.UPDATE, 2)
 
 
@@ -303,7 +311,7 @@ def test_the_exchange_of_counts_is_a_wait_for_the_replicas_and_the_wait_for_data
         bench.device.launch(5.0)
         bench.clock.waiting_for_replicas(lambda: bench.device.launch(2.0))
 
-    bench.clock.timed({Op.LOAD: load})[Op.LOAD](Action(Op.LOAD, 0))
+    observed({Op.LOAD: load}, bench.clock)[Op.LOAD](Action(Op.LOAD, 0))
     bench.act("F0", 1.0)
     bench.clock.end_step()
     bench.clock.settle()

@@ -138,8 +138,8 @@ def test_a_tied_bert_equals_the_unsplit_tied_one(stages: int, schedule: str, opt
 
 def test_share_tied_weight_propagates_an_external_change() -> None:
     (owner, borrower), _ = run_threads(bert_job(2, "gpipe", microbatches=2), local_transports(2, timeout_s=60))
-    (loan,) = borrower.stage.borrowed
-    value = dict(owner.stage.model_state())[f"model.{loan.owner_name}"]
+    (loan,) = borrower.stage.tied.borrowed
+    value = dict(owner.stage.state.model_state())[f"model.{loan.owner_name}"]
     with torch.no_grad():
         value.add_(1)
     assert not torch.equal(loan.leaf, value)

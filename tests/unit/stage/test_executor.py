@@ -50,13 +50,13 @@ def mlp_job(stages: int, schedule: str, **values: Any) -> Job:
     )  # fmt: skip
 
 
-def evaluate_all(executors: Sequence[Executor], count: int) -> list[dict[str, float]]:
+def evaluate_all(executors: Sequence[Executor], job: Job, count: int) -> list[dict[str, float]]:
     """Evaluate `count` micro-batches on all stages concurrently."""
     results: list[dict[str, float]] = [{}] * len(executors)
     shape = PipelineSpec(stages=sum(len(executor.stage.chunks) for executor in executors))
 
     def work(position: int) -> None:
-        results[position] = executors[position].evaluate(forward_only(shape, position, range(count)))
+        results[position] = executors[position].evaluate([forward_only(shape, position, range(count))], job.feed())
 
     threads = [threading.Thread(target=work, args=(position,)) for position in range(len(executors))]
     for thread in threads:
@@ -80,7 +80,7 @@ def test_sends_follow_the_edges_and_all_buffers_end_empty(stages: int, kind: str
     assert [executor.pending() for executor in executors] == [{}] * stages
     assert all(executor.stage.weights.newest.holders == 0 for executor in executors)
     assert all(gradient is None for executor in executors for gradient in executor.stage.weights.gradients)
-    sums = evaluate_all(executors, 5)
+    sums = evaluate_all(executors, job, 5)
     assert sums[-1]["samples"] == 5 * 6 and not any(sums[:-1])
     assert [executor.pending() for executor in executors] == [{}] * stages
 
@@ -100,7 +100,7 @@ def test_tied_weight_adds_its_own_edges(schedule: str) -> None:
     watched = [RecordingTransport(end, stage) for stage, end in enumerate(local_transports(4, timeout_s=60))]
     executors, _ = run_threads(job, watched)
     assert [executor.pending() for executor in executors] == [{}] * 4
-    assert all(loan.gradient is None for executor in executors for loan in executor.stage.borrowed)
+    assert all(loan.gradient is None for executor in executors for loan in executor.stage.tied.borrowed)
     used = {each for transport in watched for each in transport.sent if each[2] not in HOST_CHANNELS}
     shape = PipelineSpec(stages=4, microbatches=job.microbatches, norm=True, tie=(0, 3))
     neighbours = {(0, 1, "A"), (1, 0, "G"), (1, 2, "A"), (2, 1, "G"), (2, 3, "A"), (3, 2, "G")}
@@ -130,7 +130,7 @@ def test_gradient_squares_cover_every_parameter() -> None:
     stage.weights.gradients[:] = [torch.full(slot.shape, 3.0) for slot in stage.weights.slots]
     stage.weights.gradients[0] = None
     sizes = [slot.size for slot in stage.weights.slots]
-    assert stage.gradient_squares().dtype is torch.float64
+    assert stage.updater.gradient_squares().dtype is torch.float64
     torch.testing.assert_close(
-        stage.gradient_squares(), torch.tensor([0.0, *(9.0 * size for size in sizes[1:])], dtype=torch.float64)
+        stage.updater.gradient_squares(), torch.tensor([0.0, *(9.0 * size for size in sizes[1:])], dtype=torch.float64)
     )

@@ -155,8 +155,8 @@ def test_fully_frozen_stage_propagates_gradients() -> None:
         stage = make_stage(frozen, counts, position, rule, seed=0, criterion=None, options=options)
         (y,) = stage.forward(0, (torch.randn(4, 16),))
         gradients = stage.backward(0, (torch.ones_like(y),))
-        assert position == 0 or not stage.gradient_squares().any()
-        assert stage.apply_norm(4.0)  # the other stages' contribution
+        assert position == 0 or not stage.updater.gradient_squares().any()
+        assert stage.updater.apply_norm(4.0)  # the other stages' contribution
         stage.update(0.1)
         assert len(gradients) == position and all(bool(g.any()) for g in gradients)
 

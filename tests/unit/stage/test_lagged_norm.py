@@ -83,13 +83,13 @@ def test_a_burst_of_overflows_in_the_first_stage_skips_its_updates_alone_and_hal
     loop, expected = recurrence(job)
     assert loop.skips == [(4, 0), (5, 0), (6, 0)] and loop.scales == [256.0] * 7 + [128.0] * 5
     assert_equal(state, expected, tolerance=0 if max_norm is None else 1e-4)
-    assert [executor.stage.skipped_updates for executor in executors] == [3, 0, 0]
-    assert [executor.stage.scaler.scale for executor in executors] == [128.0] * 3
+    assert [executor.stage.updater.skipped_updates for executor in executors] == [3, 0, 0]
+    assert [executor.stage.updater.scaler.scale for executor in executors] == [128.0] * 3
 
 
 def test_a_drain_takes_account_of_the_last_overflow():
     executors, _ = run_threads(amplified_job({3: 1e9}, FP16, batches=4), local_transports(3, timeout_s=60))
-    assert [executor.stage.scaler.scale for executor in executors] == [128.0] * 3
+    assert [executor.stage.updater.scaler.scale for executor in executors] == [128.0] * 3
 
 
 @pytest.mark.parametrize(("schedule", "microbatches"), [("pipedream", 1), ("2bw", 3)])
@@ -100,7 +100,7 @@ def test_all_stages_unscale_by_the_same_factor_while_the_scale_falls_and_grows(s
     loop, expected = recurrence(job)
     assert {2.0, 0.5} <= {new / old for old, new in zip(loop.scales, loop.scales[1:], strict=False)}
     assert_equal(state, expected, tolerance=0)
-    scalers = [executor.stage.scaler for executor in executors]
+    scalers = [executor.stage.updater.scaler for executor in executors]
     assert {(scaler.scale, scaler.good_steps) for scaler in scalers} == {(loop.scale, loop.good_steps)}
 
 

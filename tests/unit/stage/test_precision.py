@@ -175,12 +175,15 @@ def test_an_overflow_skips_the_update_and_halves_the_scale_on_every_stage(
     assert_equal(state, unsplit.expected(), tolerance=0)
     for executor in executors:
         stage = executor.stage
-        assert (stage.scaler.scale, stage.scaler.good_steps) == (unsplit.optimizer.scale, unsplit.optimizer.good)
-        assert stage.skipped_updates == unsplit.optimizer.skipped
-        assert stage.updates + stage.skipped_updates == job.count // job.group
+        assert (stage.updater.scaler.scale, stage.updater.scaler.good_steps) == (
+            unsplit.optimizer.scale,
+            unsplit.optimizer.good,
+        )
+        assert stage.updater.skipped_updates == unsplit.optimizer.skipped
+        assert stage.updater.updates + stage.updater.skipped_updates == job.count // job.group
         assert all(gradient is None for gradient in stage.weights.gradients)
     assert unsplit.optimizer.skipped >= 2, "the scale was meant to be too large"
-    assert stage.updates >= 2, "and to come down to what fits"
+    assert stage.updater.updates >= 2, "and to come down to what fits"
 
 
 @pytest.mark.parametrize("schedule", ["1f1b", "pipedream"])
@@ -190,7 +193,7 @@ def test_the_scale_grows_between_updates_in_flight_and_is_undone_exactly(schedul
     executors, state, _ = trained(job)
     unsplit = Scaled(job)
     assert_equal(state, unsplit.expected(), tolerance=0)
-    assert {executor.stage.scaler.scale for executor in executors} == {64.0 * 2**6}
+    assert {executor.stage.updater.scaler.scale for executor in executors} == {64.0 * 2**6}
 
 
 @pytest.mark.parametrize("schedule", ["gpipe", "pipedream"])
@@ -224,7 +227,7 @@ def test_deferred_statistics_are_kept_when_an_update_is_skipped() -> None:
     options = StageOptions(amp=torch.float16, loss_scale=2.0**40, deferred_batchnorm=True)
     job = replace(resnet_job(1, "gpipe"), model=small_convnet(), counts=(1,), options=options)
     executors, state, _ = trained(job)
-    assert executors[0].stage.skipped_updates == 2
+    assert executors[0].stage.updater.skipped_updates == 2
     assert state["model.bn1.num_batches_tracked"] == 2
     assert not any("_sum" in name or "_count" in name for name in state)
 

@@ -41,22 +41,24 @@ def first_stage(model, optimizer, **options):
 
 def forward(stage, number):
     """Start a batch; all are the same, so that any part of an update has the mean gradient of the whole."""
-    inputs = torch.randn(2, 300, generator=torch.Generator().manual_seed(stage.updates))
+    inputs = torch.randn(2, 300, generator=torch.Generator().manual_seed(stage.updater.updates))
     stage.forward(number, (inputs.to(stage.weights.slots[0].dtype),))
 
 
 def backward(stage, number, value=1 / 4):
-    stage.backward(number, (torch.full((2, 5), value * stage.scaler.scale, dtype=stage.weights.slots[0].dtype),))
+    stage.backward(
+        number, (torch.full((2, 5), value * stage.updater.scaler.scale, dtype=stage.weights.slots[0].dtype),)
+    )
 
 
 def update(stage, *, back=0):
     """Complete an update of four batches."""
     for number in range(back, 4):
-        if number not in stage.in_flight:
+        if number not in stage.passes.in_flight:
             forward(stage, number)
         backward(stage, number)
-    stage.drop_weights()
-    stage.unscale_and_clip(float(stage.gradient_squares().sum()))
+    stage.updater.drop_weights()
+    stage.updater.unscale_and_clip(float(stage.updater.gradient_squares().sum()))
     stage.update(RATE)
 
 
@@ -78,9 +80,9 @@ def prediction_and_result(stage):
     update(stage)
     before = seen_by_forwards(stage)
     begin_update(stage)
-    untouched = (stage.weights.newest.flats, stage.weights.gradients, stage.optimizer_states)
+    untouched = (stage.weights.newest.flats, stage.weights.gradients, stage.updater.optimizer_states)
     copies = copy.deepcopy(untouched)
-    stage.predict_weights(lambda: RATE)
+    stage.updater.predict_weights(lambda: RATE)
     predicted = seen_by_forwards(stage)
     torch.testing.assert_close(untouched, copies, rtol=0, atol=0)
     update(stage, back=1)
@@ -118,7 +120,7 @@ def assert_repeats_last_step(stage):
     update(stage)
     updated = seen_by_forwards(stage)
     begin_update(stage)
-    stage.predict_weights(partial(pytest.fail, "no rate is needed"))
+    stage.updater.predict_weights(partial(pytest.fail, "no rate is needed"))
     torch.testing.assert_close(seen_by_forwards(stage), updated + (updated - initial).nan_to_num())
 
 
@@ -156,7 +158,7 @@ def test_an_optimiser_with_a_hook_repeats_its_last_step(request, register):
 
 def test_a_stage_predicts_nothing_while_its_optimiser_has_a_hook_after_the_step():
     stage = first_stage(layers(), "adamw")
-    with stage.optimizer.register_step_post_hook(lambda *_: None):
+    with stage.updater.optimizer.register_step_post_hook(lambda *_: None):
         predicted, result = prediction_and_result(stage)
     assert not predicted.any() and result.any()
     assert_predicts(stage)
@@ -168,10 +170,10 @@ def test_the_rule_follows_a_hook_that_comes_and_goes():
     before = seen_by_forwards(stage)
     begin_update(stage)
     with register_optimizer_step_post_hook(lambda *_: None):
-        stage.predict_weights(lambda: RATE)
+        stage.updater.predict_weights(lambda: RATE)
         assert torch.equal(seen_by_forwards(stage), before)  # no step has been recorded
         update(stage, back=1)
-        stage.forget_steps()  # two steps would add the second-order term
+        stage.updater.forget_steps()  # two steps would add the second-order term
         assert_repeats_last_step(stage)
         update(stage, back=1)
     assert_predicts(stage)
@@ -179,7 +181,7 @@ def test_the_rule_follows_a_hook_that_comes_and_goes():
     before = seen_by_forwards(stage)
     begin_update(stage)
     with register_optimizer_step_post_hook(lambda *_: None):
-        stage.predict_weights(lambda: RATE)
+        stage.updater.predict_weights(lambda: RATE)
     assert torch.equal(seen_by_forwards(stage), before)  # the step that the first hook saw is forgotten
 
 
@@ -219,7 +221,7 @@ def test_an_overflow_gives_no_prediction(name):
     update(stage)
     before = seen_by_forwards(stage)
     begin_update(stage, 1e9)
-    stage.predict_weights(lambda: RATE)
+    stage.updater.predict_weights(lambda: RATE)
     assert torch.equal(seen_by_forwards(stage), before)
 
 
@@ -230,7 +232,7 @@ def test_a_trial_that_is_not_finite_gives_no_prediction(dtype, gradient, max_nor
     before = seen_by_forwards(stage)
     begin_update(stage)
     stage.weights.gradients[-1][0] = torch.finfo(dtype).max if gradient == "max" else gradient
-    stage.predict_weights(lambda: 1.0)
+    stage.updater.predict_weights(lambda: 1.0)
     assert torch.equal(seen_by_forwards(stage), before)
 
 
@@ -247,7 +249,7 @@ def test_both_rules_predict_beside_an_infinite_weight():
         update(stage)
         versions.append(seen_by_forwards(stage))
     earlier, last = torch.stack(versions).diff(dim=0).nan_to_num()
-    stage.predict_weights(lambda: RATE, delay=3)
+    stage.updater.predict_weights(lambda: RATE, delay=3)
     torch.testing.assert_close(seen_by_forwards(stage), versions[-1] + 9 * last - 6 * earlier)
     predicted, result = prediction_and_result(masked_stage())
     torch.testing.assert_close(predicted, result, equal_nan=True)
@@ -258,7 +260,7 @@ def test_an_update_without_a_gradient_back_is_not_predicted():
     update(stage)
     before = seen_by_forwards(stage)
     forward(stage, 0)
-    stage.predict_weights(partial(pytest.fail, "the batches in flight may be of a later update"))
+    stage.updater.predict_weights(partial(pytest.fail, "the batches in flight may be of a later update"))
     assert torch.equal(seen_by_forwards(stage), before)
 
 
@@ -266,12 +268,12 @@ def test_an_update_without_a_gradient_back_is_not_predicted():
 def test_a_trial_is_clipped_by_the_last_factor_and_to_the_norm(last_factor):
     max_norm = 5.0
     stage = first_stage(layers(), make_optimizer("sgd", learning_rate=1.0, momentum=0.0), max_norm=max_norm)
-    stage.unscale_and_clip((max_norm / last_factor) ** 2)
+    stage.updater.unscale_and_clip((max_norm / last_factor) ** 2)
     before = seen_by_forwards(stage)
     begin_update(stage)
-    norm = 4 * float(stage.gradient_squares().sum().sqrt())
+    norm = 4 * float(stage.updater.gradient_squares().sum().sqrt())
     assert 0.001 * norm < max_norm < norm
-    stage.predict_weights(lambda: 1.0)
+    stage.updater.predict_weights(lambda: 1.0)
     assert float((seen_by_forwards(stage) - before).norm()) == pytest.approx(min(last_factor * norm, max_norm), 1e-3)
 
 
@@ -282,10 +284,10 @@ def test_the_copies_take_less_memory_than_a_last_step_even_if_one_matrix_is_most
     stage = first_stage(model, name)
     update(stage)
     begin_update(stage)
-    stage.predict_weights(lambda: RATE)
+    stage.updater.predict_weights(lambda: RATE)
     kept = stage.weights.hold()
     stage.weights.release(kept)
-    states = [tensor for state in stage.optimizer_states for tensor in state.values()]
+    states = [tensor for state in stage.updater.optimizer_states for tensor in state.values()]
     with LiveBytes(*stage.weights.newest.leaves, *kept.leaves, *stage.weights.gradients, *states) as live:
-        stage.predict_weights(lambda: RATE)
+        stage.updater.predict_weights(lambda: RATE)
     assert 0 < live.most < seen_by_forwards(stage).nbytes

@@ -10,6 +10,7 @@ from pipeline.errors import PeerOverdue
 from pipeline.stage.update_pace import UpdatePace
 from pipeline.transport import device_wait
 from pipeline.transport.device_wait import DeviceWaiter
+from tests.helpers.executor_parts import observed
 
 LAUNCH_S = 0.0005  # the host's time for a pass or an update
 
@@ -86,7 +87,7 @@ class Machine:
 
         loads = cycle(loads_s)
         handlers = {Op.LOAD: load, Op.FORWARD: forward, Op.BACKWARD: backward, Op.UPDATE: update}
-        paced = self.pace.wrap(handlers)
+        paced = observed(handlers, self.pace)
         self.wait_for_gpu()
         self.pace.begin()
         for number in range(len(passes_s)):

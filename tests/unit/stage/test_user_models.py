@@ -336,7 +336,7 @@ def test_frozen_tied_weight_is_not_sent_but_is_copied_to_a_joiner():
     _, transports = train(model_of("frozen"), (2, 5))
     assert [each.bytes_sent for each in transports] == [5 * 6 * 8 * 4] * 2  # activations and their gradients alone
     stage = make_stage(model_of("frozen"), (2, 5), 1, make_optimizer("sgd", learning_rate=1), seed=SEED, criterion=None)
-    assert sorted(stage.frozen_copies()) == ["model.1.bias", "model.1.weight"]
+    assert sorted(stage.state.frozen_copies()) == ["model.1.bias", "model.1.weight"]
 
 
 @pytest.mark.parametrize("reentrant", [False, True])

@@ -40,7 +40,7 @@ def test_a_tied_weight_is_held_once_and_counts_once_in_the_norm(name, is_large, 
     assert_equal(state, Unsplit(job).train(), tolerance=1e-5)
     apart = run_threads(replace(job, schedule="1f1b", stages_per_worker=1), local_transports(4, timeout_s=60))[1]
     assert_equal(state, apart, tolerance=1e-6 if is_large else 0)
-    assert not (first.stage.ties or first.stage.borrowed or second.stage.borrowed)
+    assert not (first.stage.tied.ties or first.stage.tied.borrowed or second.stage.tied.borrowed)
     slot_of = first.stage.weights.slot_of
     assert slot_of[TIED] == slot_of["cls.predictions.decoder.weight"] and TIED not in second.stage.weights.slot_of
 

@@ -74,7 +74,7 @@ def train(folder, *, accumulate, **options):
         running.step = torch.eye(PIPELINES)[pipeline] / accumulate
         outputs = forward(stage, *arguments, **keywords)
         newest = stage.weights.newest.leaves[0].detach().clone()
-        forwards[pipeline, stage.chunks[0].blocks[0].index].append(Forward(running.used, newest, stage.updates))
+        forwards[pipeline, stage.chunks[0].blocks[0].index].append(Forward(running.used, newest, stage.updater.updates))
         return outputs
 
     def recorded_evaluation(*arguments, **keywords):

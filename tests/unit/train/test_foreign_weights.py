@@ -166,8 +166,8 @@ def test_init_partial_replaces_the_head_of_a_custom_model(tmp_path, theirs, fres
         start(model, (6,), tmp_path / "w")
     (stage,), line = start(model, (6,), tmp_path / "w", partial=True)
     assert line.endswith(f"newly initialised head: {', '.join(fresh)}")
-    built = stages_of(model, (6,))[0].model_state()
-    for full, tensor in stage.model_state().items():
+    built = stages_of(model, (6,))[0].state.model_state()
+    for full, tensor in stage.state.model_state().items():
         name = full.removeprefix("model.")
         assert torch.equal(tensor, built[full] if name in fresh else state[name]), name
 

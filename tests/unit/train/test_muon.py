@@ -111,7 +111,7 @@ def fit_in_threads(folder, monkeypatch, *, partition, pipelines=1, **options):
 
 
 def weights_of(trainers):
-    return {name[len("model.") :]: value for each in trainers for name, value in each.stage.model_state().items()}
+    return {name[len("model.") :]: value for each in trainers for name, value in each.stage.state.model_state().items()}
 
 
 def assert_equals_plain_loop(weights, tolerance=1e-6):
@@ -138,8 +138,10 @@ def test_a_joining_replica_gets_the_state_of_both_optimisers(tmp_path, monkeypat
     for donor, joiner in zip(donors, joiners, strict=True):
         tensors, values = donor.replica_state.state_dict()
         joiner.replica_state.load_state_dict(tensors, json.loads(json.dumps(values)))
-        torch.testing.assert_close(joiner.stage.optimizer_states, donor.stage.optimizer_states, rtol=0, atol=0)
-        assert {len(state) for state in joiner.stage.optimizer_states} == {1, 3}
+        torch.testing.assert_close(
+            joiner.stage.updater.optimizer_states, donor.stage.updater.optimizer_states, rtol=0, atol=0
+        )
+        assert {len(state) for state in joiner.stage.updater.optimizer_states} == {1, 3}
 
 
 @thorough(except_cases=["sync0"])

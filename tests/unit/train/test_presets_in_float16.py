@@ -46,9 +46,9 @@ def test_the_replicas_train_and_end_with_the_same_finite_weights(preset, sync, t
     with mock.patch("pipeline.train.run.write_trace", collect):
         train_in_threads(settings, task, stages=2, pipelines=2)
     assert workers[0, 0].settings.accumulate == 8
-    assert sum(worker.stage.updates for worker in workers.values()) > 0
+    assert sum(worker.stage.updater.updates for worker in workers.values()) > 0
     for stage in range(2):
-        theirs = workers[1, stage].stage.model_state()
-        for name, tensor in workers[0, stage].stage.model_state().items():
+        theirs = workers[1, stage].stage.state.model_state()
+        for name, tensor in workers[0, stage].stage.state.model_state().items():
             if tensor.is_floating_point():
                 assert tensor.isfinite().all() and tensor.equal(theirs[name]), name

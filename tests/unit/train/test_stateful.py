@@ -78,7 +78,7 @@ def test_copied_state_trains_identically_with_two_weight_versions(name: str) -> 
     for stage in source, target:
         start(stage, 6)
         train(stage, 6, 10)
-        assert stage.weights.versions >= 2 and stage.updates == 10
+        assert stage.weights.versions >= 2 and stage.updater.updates == 10
     one = copies(states_of(source))
     two = copies(states_of(target))
     assert one.keys() == two.keys() and all(torch.equal(one[key], two[key]) for key in one if "running" not in key)
@@ -104,7 +104,7 @@ def test_the_versions_of_a_parameter_share_the_one_state_that_was_loaded() -> No
     start(target, 4)
     train(target, 4, 6)
     for leaves in (target.weights.newest.leaves,):
-        for leaf, state in zip(leaves, target.optimizer_states, strict=True):
+        for leaf, state in zip(leaves, target.updater.optimizer_states, strict=True):
             assert target.optimizer.state[leaf] is state and float(state["step"]) == 6
 
 
@@ -114,7 +114,7 @@ def test_step_after_reset_momentum_equals_a_first_step() -> None:
     start(used, 0)
     train(used, 0, 3)
     finish(used, 3)
-    used.reset_momentum()
+    used.updater.reset_momentum()
     start(fresh, 4)
     states_of(used).members[0].load_targets({})  # the same weights:
     for mine, theirs in zip(used.weights.newest.leaves, fresh.weights.newest.leaves, strict=True):
@@ -182,7 +182,7 @@ def test_loss_scale_is_loaded_only_under_fp16_and_the_report_says_so() -> None:
     plain = states_of(stage)
     half = states_of(stage, LossScaleState(scaler))
     plain.load({}, values)
-    assert scaler.scale == 4.0 and (stage.updates, stage.skipped_updates) == (3, 1)
+    assert scaler.scale == 4.0 and (stage.updater.updates, stage.updater.skipped_updates) == (3, 1)
     assert str(plain.load_report(["model.a"], values)) == (
         "with weights; left out: loss scale; reinitialised: the optimizer's momentum_buffer"
     )

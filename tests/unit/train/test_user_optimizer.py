@@ -197,7 +197,9 @@ def fit_in_threads(folder, monkeypatch, model, optimizer, scheduler, *, pipeline
 
 
 def weights_of(trainers):
-    state = {name[len("model.") :]: value for each in trainers for name, value in each.stage.model_state().items()}
+    state = {
+        name[len("model.") :]: value for each in trainers for name, value in each.stage.state.model_state().items()
+    }
     return state | {"layers.3.weight": state["layers.0.weight"]}
 
 
@@ -240,7 +242,7 @@ def test_a_checkpoint_of_one_stage_resumes_on_two_stages_and_two_replicas(tmp_pa
     second = Net()
     fit(tmp_path, first, *recipe(first), max_steps=3, checkpoint=tmp_path / "saved", batch_size=4, accumulate=2)
     trainers = fit_in_threads(tmp_path, monkeypatch, second, *recipe(second), pipelines=2, resume=tmp_path / "saved")
-    assert [each.stage.updates for each in trainers] == [UPDATES] * 4
+    assert [each.stage.updater.updates for each in trainers] == [UPDATES] * 4
     assert_close(weights_of(trainers[:2]), expected(recipe))
     assert_close(weights_of(trainers[2:]), expected(recipe))
 
@@ -251,9 +253,9 @@ def test_named_state_among_a_checkpoints_values_goes_to_the_stage_that_owns_it(t
     trainers = fit_in_threads(tmp_path, monkeypatch, model, *by_name(model), max_steps=1)
     entries = {name: {"step": 7, "sum": torch.full((4, 4), 2.0)} for name in ("layers.1", "layers.2")}
     for trainer, (name, entry) in zip(trainers, entries.items(), strict=True):
-        part = UserOptimizerState(trainer.stage.user_optimizer, trainer.stage.weights)
+        part = UserOptimizerState(trainer.stage.updater.user_optimizer, trainer.stage.weights)
         part.load({}, part.values() | {"common": encode(entries)})
-        named = {key: value for key, value in trainer.stage.optimizer.state.items() if isinstance(key, str)}
+        named = {key: value for key, value in trainer.stage.updater.optimizer.state.items() if isinstance(key, str)}
         torch.testing.assert_close(named, {name: entry})
 
 
@@ -267,8 +269,8 @@ def test_a_joining_replica_gets_the_optimiser_and_the_scheduler(tmp_path, monkey
     for donor, joiner in zip(donors, joiners, strict=True):
         tensors, values = donor.replica_state.state_dict()
         joiner.replica_state.load_state_dict(tensors, json.loads(json.dumps(values, allow_nan=False)))
-        theirs = donor.stage.user_optimizer
-        mine = joiner.stage.user_optimizer
+        theirs = donor.stage.updater.user_optimizer
+        mine = joiner.stage.updater.user_optimizer
         assert mine.scheduler.state_dict() == theirs.scheduler.state_dict() and mine.scheduler.last_epoch == 4
         assert mine.optimizer.state_dict()["param_groups"] == theirs.optimizer.state_dict()["param_groups"]
         assert any(theirs.optimizer.state.values())
@@ -296,9 +298,11 @@ def test_optimizer_and_scheduler_step_once_per_update_under_each_synchroniser(tm
     optimizer, scheduler = one_cycle(model)
     optimizer.register_step_pre_hook(lambda own, *_: steps.append(own))
     trainers = fit_in_threads(tmp_path, monkeypatch, model, optimizer, scheduler, pipelines=2, **options)
-    assert [steps.count(each.stage.optimizer) for each in trainers] == [each.stage.updates for each in trainers]
+    assert [steps.count(each.stage.updater.optimizer) for each in trainers] == [
+        each.stage.updater.updates for each in trainers
+    ]
     assert len(steps) == 4 * UPDATES
-    assert [each.stage.user_optimizer.scheduler.last_epoch for each in trainers] == [UPDATES] * 4
+    assert [each.stage.updater.user_optimizer.scheduler.last_epoch for each in trainers] == [UPDATES] * 4
     if "sync" in options:
         assert_close(weights_of(trainers[:2]), expected(one_cycle))
 

@@ -35,7 +35,7 @@ def test_a_replica_that_skips_updates_moves_its_average_as_far_as_one_that_makes
     def average_after(updates):
         average = WeightAverage(stage, rate=0.5, every=2, warmup=3, guard=nullcontext())
         for update in updates:
-            for tensor in stage.model_state().values():
+            for tensor in stage.state.model_state().values():
                 tensor.fill_(0 if update <= 4 else 8)
             average.after_update(update)
         return torch.cat([tensor.flatten() for tensor in average.tensors().values()]).unique().tolist()

@@ -224,7 +224,7 @@ def test_int8_trains_bert_with_its_mask_and_an_exact_tied_embedding():
     job = Job(model=model, counts=(2, 2), schedule="1f1b", microbatches=2, criterion=BertPretraining(), batch=batch)
     (_, last), state = run_threads(job, ends_of("int8", "ab", model))
     assert 0 < relative_error(job, state, run_threads(job, local_transports(2))[1]) < 0.02
-    (loan,) = last.stage.borrowed
+    (loan,) = last.stage.tied.borrowed
     assert torch.equal(loan.leaf, state[f"model.{loan.owner_name}"])
 
 
@@ -278,7 +278,7 @@ def test_an_fp16_overflow_in_the_last_stage_reaches_the_first():
     ends[0].recv = lambda *message: arrived.append(recv(*message)) or arrived[-1]
     executors, _ = run_threads(job, ends)
     assert arrived[0][0].shape == (32, 128) and not arrived[0][0].isfinite().all()
-    assert [each.stage.skipped_updates for each in executors] == [1, 1]
+    assert [each.stage.updater.skipped_updates for each in executors] == [1, 1]
 
 
 @pytest.mark.parametrize("pipelines", [1, 2])
