@@ -105,7 +105,7 @@ def test_the_versions_of_a_parameter_share_the_one_state_that_was_loaded() -> No
     train(target, 4, 6)
     for leaves in (target.weights.newest.leaves,):
         for leaf, state in zip(leaves, target.updater.optimizer_states, strict=True):
-            assert target.optimizer.state[leaf] is state and float(state["step"]) == 6
+            assert target.updater.optimizer.state[leaf] is state and float(state["step"]) == 6
 
 
 def test_step_after_reset_momentum_equals_a_first_step() -> None:
