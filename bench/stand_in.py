@@ -63,12 +63,11 @@ class HostRank(Rank):
         return timed
 
     def first_forward(self, stage: Stage, inputs: Any, targets: Any, counts: Any) -> None:
-        self._stage = stage
         self._batch = (inputs, targets, counts)
 
     def _plain_loop_s(self) -> float:
         settings = self.plan.settings
-        layers = torch.nn.ModuleList(module for _, module in self._stage.modules)
+        layers = torch.nn.ModuleList(module for _, module in self.stage.modules)
         weights = list(layers.parameters())
         if settings.optimizer == "sgd":
             optimizer: Any = torch.optim.SGD(weights, momentum=settings.momentum, fused=True)
@@ -88,8 +87,8 @@ class HostRank(Rank):
         return (ended - began) / len(measured)
 
     def _plain_passes(self, layers: torch.nn.ModuleList) -> None:
-        (chunk,) = self._stage.chunks
-        amp = self._stage.options.amp
+        (chunk,) = self.stage.chunks
+        amp = self.stage.options.amp
         inputs, targets, counts = self._batch
         values = tuple(tensor.cuda(non_blocking=True).detach() for tensor in inputs)
         values[0].requires_grad_(not chunk.first)
@@ -149,8 +148,11 @@ def print_host_times(job: Job, folder: Path, *, rounds: int) -> None:
             f"stage {stage}: {1e3 * median(host_s):.2f} ms per batch, plain {1e3 * median(plain_s):.2f}: "
             f"{median(ratios):.2f} times ({min(ratios):.2f} to {max(ratios):.2f}); "
             f"others {1e3 * median(others_s):.2f}; per call: {', '.join(calls)}; "
-            f"{counts.events:.1f} events, {counts.synchronisations:.2f} synchronisations"
+            f"{counts.events:.1f} events, {counts.synchronisations:.2f} synchronisations; "
+            f"{reports[0].reserved_bytes / 2**30:.2f} GiB reserved"
         )
+        if reports[0].eager_reason:
+            print(f"    without CUDA graphs, since {reports[0].eager_reason}")
 
 
 def main() -> None:

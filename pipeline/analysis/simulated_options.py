@@ -7,7 +7,7 @@ SIMULATED = (
     *("preset", "model", "untied", "batch_size", "accumulate", "global_batch", "macrobatch_size", "max_steps", "seed"),
     *("placement", "device", "partition", "profile", "no_memory_check", "bandwidth", "activation_compression"),
     *("pipeline", "stages_per_worker", "microbatches", "extra_in_flight", "in_flight", "predict_weights"),
-    *("nccl_duplex", "recompute", "clip_grad_norm", "norm_rule", "hetero", "emulate", "emulate_blocks"),
+    *("nccl_duplex", "cuda_graphs", "recompute", "clip_grad_norm", "norm_rule", "hetero", "emulate", "emulate_blocks"),
     *("sync", "preduce", "adpsgd", "local_sgd", "kvstore", "team", "sync_momentum", "overlap_sync"),
     *("max_group", "connect_within", "wait", "adpsgd_matching", "local_steps", "initial_steps", "host_steps"),
     *("outer", "fragments", "overlap_steps", "topology", "compressor", "gc_type"),

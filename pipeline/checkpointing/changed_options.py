@@ -17,7 +17,7 @@ _WITHOUT_EFFECT = (
     *("preset", "init", "init_partial", "data", "vocab", "workers", "test_io", "evaluate", "nan"),
     *("hetero", "emulate", "emulate_blocks"),
     *("top_k", "val_labels", "val_crop_size", "val_resize_size"),
-    *("recompute", "memory_efficient", "chunked_loss", "compile", "channels_last", "cudnn_benchmark"),
+    *("recompute", "memory_efficient", "chunked_loss", "compile", "channels_last", "cudnn_benchmark", "cuda_graphs"),
     *("heartbeat_timeout", "min_replicas", "consensus_every", "check_staleness", "replica_transport"),
     *("server_balance", "server_replicas", "slice_bytes"),
 )

@@ -147,6 +147,8 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "flushes_each_batch": False,
         # Absent from release da5cbc89 as well.
         "typed": [],
+        # Absent from release bf364c9d as well.
+        "cuda_graphs": "off",
     }
 )
 

@@ -25,15 +25,49 @@ PREDICTED = 2  # the bit of BERT's input mask that marks a position with a label
 ROUNDING = 1e-2  # a probability may be outside [0, 1] by this much: bfloat16 has three digits
 NO_REGRESSION = "the loss is cross entropy, which is not suitable for regression"
 
-_thread = threading.local()  # `late_checks`: the `LateChecks` that is collecting this thread's checks
+_thread = threading.local()  # `take_check`: the function that takes over this thread's checks
+
+
+class LabelCheck(NamedTuple):
+    """A check of labels on a GPU. If the scalar `has_failed` is true, `explain(labels)` raises."""
+
+    has_failed: Tensor
+    labels: Tensor
+    explain: Callable[[Tensor], None]
 
 
 class _PendingCheck(NamedTuple):
-    """A check on a GPU: `has_failed` is in host memory once the event is complete, and `explain` then raises."""
+    """A check whose `has_failed` is in host memory once the event is complete."""
 
     event: Any
-    has_failed: Tensor
-    explain: Callable[[], None]
+    check: LabelCheck
+
+
+@contextmanager
+def _taking_checks(take: Callable[[LabelCheck], None]) -> Iterator[None]:
+    earlier = getattr(_thread, "take_check", None)
+    _thread.take_check = take
+    try:
+        yield
+    finally:
+        _thread.take_check = earlier
+
+
+@contextmanager
+def listed_checks() -> Iterator[list[LabelCheck]]:
+    """Only list this thread's checks on a GPU during the body, as the capture of a CUDA graph requires."""
+    checks: list[LabelCheck] = []
+    with _taking_checks(checks.append):
+        yield checks
+
+
+def submit_check(check: LabelCheck) -> None:
+    """Hand a check to whatever has taken over this thread's; otherwise wait for its result."""
+    take = getattr(_thread, "take_check", None)
+    if take is not None:
+        take(check)
+    elif check.has_failed:
+        check.explain(check.labels)
 
 
 class LateChecks:
@@ -54,30 +88,29 @@ class LateChecks:
         Raises:
             UserError: a label is invalid; raised by a later check in the body, or at the body's end.
         """
-        _thread.late_checks = self
         try:
-            yield
+            with _taking_checks(self.add):
+                yield
             if self._pending and not self._pending[-1].event.query():
                 self._wait(self._pending[-1].event)
             while self._pending:
                 self._finish_oldest()
         finally:
-            _thread.late_checks = None
             self._pending.clear()
 
-    def add(self, is_invalid: Tensor, explain: Callable[[], None]) -> None:
-        """Have `explain` called later if any element of `is_invalid` is true."""
+    def add(self, check: LabelCheck) -> None:
+        """Have a check finished later."""
         while self._pending and self._pending[0].event.query():
             self._finish_oldest()
         has_failed = torch.zeros((), dtype=torch.bool, device="cpu", pin_memory=True)
-        has_failed.copy_(is_invalid.any(), non_blocking=True)
-        event = torch.cuda.current_stream(is_invalid.device).record_event()
-        self._pending.append(_PendingCheck(event, has_failed, explain))
+        has_failed.copy_(check.has_failed, non_blocking=True)
+        event = torch.cuda.current_stream(check.labels.device).record_event()
+        self._pending.append(_PendingCheck(event, check._replace(has_failed=has_failed)))
 
     def _finish_oldest(self) -> None:
-        check = self._pending.popleft()
-        if check.has_failed:
-            check.explain()
+        has_failed, labels, explain = self._pending.popleft().check
+        if has_failed:
+            explain(labels)
 
 
 def first_positions(is_chosen: Tensor, count: int) -> Tensor:
@@ -103,10 +136,10 @@ def as_targets(labels: Tensor, scores: Tensor, *, ignore_index: int | None, chec
             f"classes), so give the model one output per class (2 for binary classification); {NO_REGRESSION}"
         )
     check_values = check_values and labels.numel() > 0 and not any(map(_has_no_values, (labels, scores)))
-    late_checks: LateChecks | None = getattr(_thread, "late_checks", None) if check_values and labels.is_cuda else None
+    is_late = check_values and labels.is_cuda and getattr(_thread, "take_check", None) is not None
     if labels.is_floating_point() and labels.shape == scores.shape:
-        if late_checks is not None:
-            late_checks.add(~_is_probability(labels), partial(_check_probabilities, labels))
+        if is_late:
+            submit_check(LabelCheck(~_is_probability(labels).all(), labels, _check_probabilities))
         elif check_values:
             _check_probabilities(labels)
         return labels.float()
@@ -115,14 +148,14 @@ def as_targets(labels: Tensor, scores: Tensor, *, ignore_index: int | None, chec
         raise UserError(_wrong_shape(labels, scores, shape))
     classes = labels.long()
     count = scores.shape[1]
-    if late_checks is not None:
+    if is_late:
         is_invalid = _is_outside(classes, count, ignore_index)
         if labels.is_floating_point():
             is_invalid |= ~_is_whole(labels)
-        late_checks.add(is_invalid, partial(_check_classes, labels, classes, count, ignore_index))
+        submit_check(LabelCheck(is_invalid.any(), labels, partial(_check_classes, count, ignore_index)))
         classes = classes.masked_fill(is_invalid, 0)  # the loss's kernel would abort the process, and name no label
     elif check_values:
-        _check_classes(labels, classes, count, ignore_index)
+        _check_classes(count, ignore_index, labels)
     return classes.reshape(shape)
 
 
@@ -171,7 +204,7 @@ def _check_probabilities(labels: Tensor) -> None:
         )
 
 
-def _check_classes(labels: Tensor, classes: Tensor, count: int, ignore_index: int | None) -> None:
+def _check_classes(count: int, ignore_index: int | None, labels: Tensor) -> None:
     if labels.is_floating_point():
         whole = _is_whole(labels)
         if not whole.all():
@@ -179,6 +212,7 @@ def _check_classes(labels: Tensor, classes: Tensor, count: int, ignore_index: in
                 f"the label {labels[~whole][0].item():g} is not a whole number; "
                 f"use class indices from 0 to {count - 1}, or {count} probabilities per sample; {NO_REGRESSION}"
             )
+    classes = labels.long()
     outside = _is_outside(classes, count, ignore_index)
     if outside.any():
         ignored = "" if ignore_index is None else f", or {ignore_index} to ignore a label"

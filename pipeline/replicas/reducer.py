@@ -142,6 +142,8 @@ class GradientReducer:
             self._connect(section, Timeout(timeout_s, section.description))
         self._entries.sort(key=lambda entry: entry.bucket.is_late)
         self._location = {index: at for at, entry in enumerate(self._entries) for index in entry.bucket.offsets}
+        if len(self._location) == len(weights.slots):
+            weights.gradient_buffers = [self._view(index) for index in range(len(weights.slots))]
         self._unused: list[int] = []  # slots without a gradient on this replica, in the update under way
         self._open = False
         self._started = 0
@@ -320,6 +322,7 @@ class GradientReducer:
     def close(self) -> None:
         """Release the buckets; later backwards through the model leave their gradients where they are."""
         self.uses_shared_memory = False
+        self._weights.gradient_buffers = None
         self._flags = []
         self._entries = []
         while self._all_reduces:

@@ -86,6 +86,12 @@ SCENARIOS = {
     "trial-step": Scenario(
         entry_point="pipeline.selfcheck.asynchronous:TrialStep", help="PipeDream with --predict-weights", tolerance=1e-4
     ),
+    "graphs": Scenario(
+        entry_point="pipeline.selfcheck.graphs:CudaGraphs",
+        help="CUDA graphs against eager passes",
+        tolerance=1e-4,
+        needs_gpus=True,
+    ),
     "overlap": Scenario(entry_point="pipeline.selfcheck.overlap:Overlap", help="PipeDream with --extra-in-flight"),
     "resnet": Scenario(entry_point="pipeline.selfcheck.images:ResNet", help="fit: ResNet, loader processes"),
     DUPLEX_SCENARIO: Scenario(

@@ -13,8 +13,21 @@ from pipeline.core import patches
 from pipeline.models.quantised import prepare_for_training
 from pipeline.stage.batchnorm import DeferredBatchNorm, defer_batch_norm, stop_deferring
 from pipeline.torch_internals import import_dynamo
+from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 
 MAX_VARIANTS = 128  # per compiled block class: shapes x train or eval x batch sizes
+
+
+@dataclass(frozen=True, kw_only=True)
+class GraphOptions:
+    """What a stage needs in order to replay its passes as CUDA graphs.
+
+    Attributes:
+        microbatches: per batch; a short last batch runs that many eagerly.
+    """
+
+    microbatches: int = 1
+    waiter: DeviceWaiter = DEFAULT_WAITER
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,6 +44,7 @@ class StageOptions:
         predicts_weights: whether the stage's program asks for predicted weights (`weight_prediction.py`).
         trial_obstacle: why the schedule or the synchroniser rules out a trial step for weight prediction, if so.
         batch_share: this pipeline's batch size over the mean, if the loss is normalised by the mean batch's counts.
+        graphs: None if all passes run eagerly.
     """
 
     seed: int = 0
@@ -48,6 +62,7 @@ class StageOptions:
     predicts_weights: bool = False
     trial_obstacle: str | None = None
     batch_share: float = 1.0
+    graphs: GraphOptions | None = None
 
 
 @dataclass(frozen=True)

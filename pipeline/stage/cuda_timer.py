@@ -94,6 +94,7 @@ class CudaTimer(Observer):
         reduced: takes the seconds for which each timed step has waited for the replicas' gradients.
         reduces_early: whether the reduction that has just been opened runs during the backward.
         delay_reduce: makes the next reduction wait until the backward ends; None if each update has other backwards.
+        captures: returns how many forwards have captured CUDA graphs; such a forward counts as a usual one.
     """
 
     def __init__(
@@ -106,6 +107,7 @@ class CudaTimer(Observer):
         reduced: Callable[[float], object] = lambda seconds: None,
         reduces_early: Callable[[], bool] = lambda: True,
         delay_reduce: Callable[[], object] | None = None,
+        captures: Callable[[], int] = lambda: 0,
         now: Callable[[], float] = perf_counter,
     ) -> None:
         self._stamp = stamp
@@ -116,6 +118,8 @@ class CudaTimer(Observer):
         self._reduced = reduced
         self._reduces_early = reduces_early
         self._delay_reduce = delay_reduce
+        self._captures = captures
+        self._seen_captures = 0
         self._all_steps = 0
         self._renewal_step = 1 + REFERENCE_BACKWARDS + LEAST_RENEWAL_STEPS
         self._is_reducing = False  # whether a reduction runs during the action being queued
@@ -156,11 +160,20 @@ class CudaTimer(Observer):
     @override
     def after(self, action: Action) -> None:
         """Record an event after an action of a timed step."""
+        has_captured = self._captures() != self._seen_captures
+        self._seen_captures = self._captures()
         # Only a timeline is worth the events of NCCL's exchanges; otherwise they join the next action's span.
         if self._untimed_steps or (action.op.traits.is_exchange and not self._is_recorded):
             return
         event = self._stamp()
-        take = partial(self._take, action, event, is_recorded=self._is_recorded, is_reducing=self._is_reducing)
+        take = partial(
+            self._take,
+            action,
+            event,
+            is_recorded=self._is_recorded,
+            is_reducing=self._is_reducing,
+            has_captured=has_captured,
+        )
         self._waiting.append((event, take))
         self._unfinished.append(action)
         if action.op is Op.FORWARD:  # `queued_s` needs recent spans also within a long step
@@ -260,10 +273,14 @@ class CudaTimer(Observer):
         self._time_s += self._last.elapsed_time(event) / 1e3
         self._last = event
 
-    def _take(self, action: Action, event: StreamEvent, *, is_recorded: bool, is_reducing: bool) -> None:
+    def _take(
+        self, action: Action, event: StreamEvent, *, is_recorded: bool, is_reducing: bool, has_captured: bool
+    ) -> None:
         start = self._time_s
         self._advance_to(event)
         span_s = self._time_s - start
+        if has_captured:
+            span_s = min(span_s, self._usual_s(action.op, action.stage))
         self._unfinished.popleft()
         if action.op.traits.is_exchange:
             self._exchanges_s += span_s
@@ -303,6 +320,7 @@ def make_cuda_timer(
     reduced: Callable[[float], object] = lambda seconds: None,
     reduces_early: Callable[[], bool] = lambda: True,
     delay_reduce: Callable[[], object] | None = None,
+    captures: Callable[[], int] = lambda: 0,
     waiter: DeviceWaiter = DEFAULT_WAITER,
 ) -> CudaTimer:
     """Return a timer for the current stream of `device`, on which the stages compute."""
@@ -322,4 +340,5 @@ def make_cuda_timer(
         reduced=reduced,
         reduces_early=reduces_early,
         delay_reduce=delay_reduce,
+        captures=captures,
     )

@@ -23,7 +23,7 @@ from pipeline.stage.blocks import StageOptions
 from pipeline.stage.chunk import Chunk, InFlight
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.recompute import ForwardState
-from pipeline.stage.rng import GENERATOR_LOCK, PassSeeds, SeededCaller, generators_of
+from pipeline.stage.rng import GENERATOR_LOCK, PassSeeds, SeededCaller, Seeds, generators_of
 from pipeline.stage.split_backward import backward_inputs
 from pipeline.stage.stored_state import StoredState
 from pipeline.stage.tied_weights import TiedWeights
@@ -35,7 +35,8 @@ class EagerPasses:
     """Runs the passes of a worker's chunks, and keeps their micro-batches in flight.
 
     Attributes:
-        paused_s: the total time in which forwards have not computed, but waited for weights.
+        paused_s: the total time in which forwards have not computed, but waited for weights or captured graphs.
+        captures: the number of forwards that have captured graphs.
     """
 
     def __init__(
@@ -50,6 +51,7 @@ class EagerPasses:
         scaler: LossScaler,
     ) -> None:
         self.paused_s = 0.0
+        self.captures = 0
         self._chunks = chunks
         self._weights = weights
         self._tied = tied
@@ -65,6 +67,15 @@ class EagerPasses:
     def in_flight(self) -> list[int]:
         """The micro-batches between forward and backward, listed once per chunk."""
         return [microbatch for chunk in self._chunks for microbatch in chunk.in_flight]
+
+    def expect_changes(self) -> None:
+        """Note that other code, such as a callback, may change the model before the next pass."""
+
+    def updated(self) -> None:
+        """Note that the optimiser has made a step."""
+
+    def close(self) -> None:
+        """Free what only further passes would need."""
 
     # --- forward
 
@@ -95,7 +106,7 @@ class EagerPasses:
         loans = [loan.value for loan in self._tied.borrowed]
         return InFlight(name, inputs, (), self._weights.hold(), loans, targets, counts)
 
-    def _compute(self, local: Chunk, entry: InFlight, inputs: Tensors, seeds: PassSeeds) -> tuple[Tensors, TensorSums]:
+    def _compute(self, local: Chunk, entry: InFlight, inputs: Tensors, seeds: Seeds) -> tuple[Tensors, TensorSums]:
         """Return the outputs of the chunk's blocks, or its loss, and the sums for the metrics."""
         with self._state.lock, self._autocast(), local.recomputing(entry, self._device):
             sums: TensorSums = {}
@@ -112,7 +123,7 @@ class EagerPasses:
         return (loss,), sums | loss_sums
 
     def _run_blocks(
-        self, local: Chunk, tensors: Tensors, seeds: PassSeeds | None, unit_seeds: UnitSeeds | None = None
+        self, local: Chunk, tensors: Tensors, seeds: Seeds | None, unit_seeds: UnitSeeds | None = None
     ) -> Tensors:
         if local.segment is not None:
             self.paused_s += self._weights.reach()  # not block by block: the forward holds the generators' lock

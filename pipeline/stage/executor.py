@@ -156,6 +156,7 @@ class Executor:
         if spec is not None:
             self._ends_update = spec.ends_update
         self.stage.updater.forget_steps()
+        self.stage.passes.expect_changes()
         for observer in self.observers:
             observer.begin()
         if self.mixer.overlaps:
@@ -220,6 +221,7 @@ class Executor:
                 self._slow_passes.finished((op, action.stage, handlers is not self.handlers))
             if op is Op.UPDATE:
                 self._after_update(action.microbatch)
+                self.stage.passes.expect_changes()
         started.append((None, perf_counter()))
         assert not self.pending(), f"micro-batches were left unconsumed: {self.pending()}"
 

@@ -121,8 +121,18 @@ class SeededCaller:
             self._calls_without_rng[part] = self._calls_without_rng.get(part, 0) + 1
 
 
+class Seeds(Protocol):
+    """Seeds the parts of one forward: its blocks or units, and the criterion after them."""
+
+    def call(self, part: int, function: Callable[..., T], *arguments: Any, number: int | None = None) -> T:
+        """Return `function(*arguments)`, seeded by `number`, which is the part's own by default."""
+
+    def enter(self, number: int) -> None:
+        """Continue, within `call`, with the seed of another number."""
+
+
 class PassSeeds:
-    """Seeds the parts of one forward: its blocks or units, and the criterion after them.
+    """The `Seeds` of an eager forward.
 
     Args:
         seed_of: the number of a part -> its seed for this micro-batch.
@@ -133,9 +143,7 @@ class PassSeeds:
         self._caller = caller
 
     def call(self, part: int, function: Callable[..., T], *arguments: Any, number: int | None = None) -> T:
-        """Return `function(*arguments)`, seeded by `number`, which is the part's own by default."""
         return self._caller.call(part, self.seed_of(part if number is None else number), function, *arguments)
 
     def enter(self, number: int) -> None:
-        """Continue, within `call`, with the seed of another number."""
         self._caller.reseed(self.seed_of(number))

@@ -5,6 +5,8 @@
     update(lr)                            `updater`: `optimizer.step()` on the newest version
     state                                 what checkpoints and joining replicas read and replace
 
+The passes run eagerly (`eager_passes.py`), or as CUDA graphs (`graphs/`).
+
 If a worker holds several stages of the model, each is a `Chunk`; they share the weights, optimiser and updates.
 """
 
@@ -26,6 +28,7 @@ from pipeline.schedules.program import MAX_KEPT_BY_LAYER
 from pipeline.stage.blocks import BlockModule, StageOptions, compiler, prepare
 from pipeline.stage.chunk import Chunk
 from pipeline.stage.eager_passes import EagerPasses
+from pipeline.stage.graphs.passes import GraphedPasses
 from pipeline.stage.optim.base import OptimizerFactory
 from pipeline.stage.optim.bound import OptimizerBinder
 from pipeline.stage.recompute import ForwardState, recomputed_blocks, recomputed_units
@@ -95,9 +98,11 @@ class Stage:
             may_overflow=options.amp is torch.float16,
         )
         self.updater = Updater(chunks, weights, optimizer, self.tied, self.state, device=device, options=options)
-        self.passes = EagerPasses(
+        kind = EagerPasses if options.graphs is None else GraphedPasses
+        self.passes = kind(
             chunks, weights, self.tied, self.state, device=device, options=options, scaler=self.updater.scaler
         )
+        self._undo.callback(self.passes.close)
 
     def forward(
         self,
@@ -134,6 +139,7 @@ class Stage:
     def update(self, learning_rate: float) -> None:
         """Step the optimiser on the newest weights, and clear the gradients."""
         self.updater.step(learning_rate)
+        self.passes.updated()
 
     def evaluate(self, inputs: Tensors, targets: Tensors = (), *, chunk: int = 0) -> Tensors:
         """Run a forward with the newest weights and without gradients; the last stage adds to its metric sums."""

@@ -30,7 +30,7 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from pipeline.errors import UserError
-from pipeline.models.tensor_access import views_of_others
+from pipeline.models.tensor_access import hook_tables, views_of_others
 from pipeline.torch_internals import preserving_versions
 
 ForParameters = Callable[[Collection[int]], object]  # a function that acts on the parameters with these slot numbers
@@ -96,7 +96,11 @@ class Slot:
 
 
 class Version:
-    """One version of all parameters: a buffer per dtype, a leaf per parameter, and a count of its holders."""
+    """One version of all parameters: a buffer per dtype, a leaf per parameter, and a count of its holders.
+
+    Attributes:
+        generation: rises whenever it gets a first holder. Its values cannot change while it has any.
+    """
 
     def __init__(self, flats: Mapping[torch.dtype, Tensor], slots: Sequence[Slot]) -> None:
         self.flats = dict(flats)
@@ -104,6 +108,7 @@ class Version:
         self.leaves = [nn.Parameter(slot.view(self.flats).data) for slot in slots]
         self.addresses = [leaf.data_ptr() for leaf in self.leaves]
         self.holders = 0
+        self.generation = 0
 
 
 class Weights:
@@ -122,6 +127,7 @@ class Weights:
         versions: the number of versions allocated, which is the peak needed at one time.
         frozen: full name -> parameter, for the parameters that are not trained.
         gradients: the gradient accumulated per slot since the last update, or None.
+        gradient_buffers: each slot's place in the buckets of all-reduce, if there are any.
         pending: set while gradients are still arriving, in the order of the flat buffer (one dtype only); `pending(n)`
             blocks until the first n elements are there.
         late: whether a deferred update of the newest version is pending.
@@ -170,6 +176,7 @@ class Weights:
         self.versions = 1
         self.pending: Callable[[int], object] | None = None
         self.gradients: list[Tensor | None] = [None] * len(self.slots)
+        self.gradient_buffers: Sequence[Tensor] | None = None
         self._empty = True  # whether all gradients are None
         self._hooks: list[tuple[nn.Parameter, RemovableHandle]] = []
 
@@ -180,6 +187,10 @@ class Weights:
         parameter.requires_grad_()  # autograd refuses a hook on a frozen leaf
         self._hooks.append((parameter, parameter.register_post_accumulate_grad_hook(hook)))  # type: ignore[no-untyped-call]
         parameter.requires_grad_(trained)
+
+    def has_users_hooks(self) -> bool:
+        """Return whether a parameter has a gradient hook other than those of `on_gradient`."""
+        return sum(len(table) for parameter in self.parameters for table in hook_tables(parameter)) > len(self._hooks)
 
     def accept_changes(self) -> None:
         """Take over the changes that the user's code has made to the parameters since the last step.
@@ -248,6 +259,7 @@ class Weights:
     def hold(self) -> Version:
         """Return a forward's version, which no update changes until `release`. Call `reach` before using a slot."""
         version = self._kept or self._newest
+        version.generation += not version.holders
         version.holders += 1
         return version
 
@@ -335,7 +347,11 @@ class Weights:
     def add_gradient(self, slot: int, gradient: Tensor) -> None:
         """Add a gradient of parameter `slot` that was computed elsewhere."""
         present = self.gradients[slot]
-        self.gradients[slot] = gradient if present is None else present.add_(gradient)
+        self.set_gradient(slot, gradient if present is None else present.add_(gradient))
+
+    def set_gradient(self, slot: int, gradient: Tensor) -> None:
+        """Make this tensor the accumulated gradient of parameter `slot`."""
+        self.gradients[slot] = gradient
         self._empty = False
 
     def all_gradients(self) -> list[Tensor | None]:
@@ -374,6 +390,10 @@ class Weights:
         if self._free:
             return self._free.pop()
         self.versions += 1
+        return self.blank_version()
+
+    def blank_version(self) -> Version:
+        """Return new, uninitialised memory for all parameters."""
         flats = {dtype: torch.empty_like(flat) for dtype, flat in self._newest.flats.items()}
         return Version(flats, self._places)
 

@@ -39,8 +39,9 @@ class Decided(TypedDict, total=False):
     no_memory_check: bool
     log_level: str
 
-    # The precision.
+    # The precision and the kernels.
     amp: str
+    cuda_graphs: str
 
     # What the worker loads and saves.
     resume: str | None

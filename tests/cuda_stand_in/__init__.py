@@ -13,6 +13,9 @@ fitting torch, the calling test is skipped.
 An NCCL kernel holds SMs from its start, and a computation beside it is slower by their share. cuDNN's channels-last
 BatchNorm is a cooperative kernel, which waits until no NCCL kernel is running. NCCL_LAUNCH_ORDER_IMPLICIT is obeyed.
 
+A capturing stream collects its operations, which a graph's launch queues; that counts as one kernel. A wait for the
+stream or the device breaks the capture.
+
 A call that it does not implement raises `RuntimeError`, unless it only sets or releases something.
 
 Limits: whatever is read from a device is the float32 1. Copies and collectives take no time and no SMs, and libraries

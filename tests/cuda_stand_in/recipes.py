@@ -65,6 +65,7 @@ class StageReport(NamedTuple):
         host_s, other_threads_s: the two values of `cpu_seconds`.
         estimated_bytes: on the first stage, if the job `estimates_memory`: the totals of --dry-run for all stages.
         peak_bytes, reserved_bytes: the allocator's peaks, from the first forward to the end of the job.
+        replayed: the forwards that ran as CUDA graphs. eager_reason: why the stage has given up graphs, if so.
     """
 
     partition: tuple[int, ...]
@@ -77,6 +78,8 @@ class StageReport(NamedTuple):
     reserved_bytes: int
     devices: list[int]
     launches: list[runtime.Launch]
+    replayed: int
+    eager_reason: str | None
 
 
 def cpu_seconds() -> tuple[float, float]:
@@ -176,6 +179,7 @@ class Rank:
 
         def observed_forward(stage, microbatch, inputs, *args, **options):
             if microbatch == 0:
+                self.stage = stage
                 self.first_forward(stage, inputs, *args)
             if microbatch in (self.job.measured.start, self.job.measured.stop):
                 self.snapshots.append(_Snapshot())
@@ -210,6 +214,8 @@ class Rank:
             estimated_bytes=self._estimated_bytes(),
             devices=runtime.devices_with_context(),
             launches=runtime.launches(),
+            replayed=getattr(self.stage.passes, "replayed", 0),
+            eager_reason=getattr(self.stage.passes, "eager_reason", None),
         )
 
 

@@ -11,7 +11,7 @@ from tests.helpers.heturun_jobs import ROOT, clean_environment
 
 LIMIT_S = 1800  # simulated GPUs are slow, and a worker gets a tenth of a core beside other tests
 NO_GPUS = {"CUDA_VISIBLE_DEVICES": "", "HIP_VISIBLE_DEVICES": ""}
-ON_CPUS = {**dict.fromkeys(SCENARIOS, "passed"), "fp16": "not tried", "channels-last": "not tried"}
+ON_CPUS = {name: "not tried" if scenario.needs_gpus else "passed" for name, scenario in SCENARIOS.items()}
 
 
 def check_command(*only: str) -> list[str]:

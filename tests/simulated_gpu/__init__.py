@@ -30,6 +30,7 @@ device that its process does not use, go to `counters.faults` (FREED, CONTEXT), 
 NCCL (see nccl.py for the rules): `new_group(backend="nccl")`, sends, receives, `batch_isend_irecv`, all-reduce,
 broadcast, all-gather, reduce, the `*_single` collectives, and `dist.ProcessGroupNCCL(store, rank, size, options)` with
 `abort` and the watchdog. Any other collective raises `Fault`.
+`torch.cuda.CUDAGraph` records operators and runs them again (graphs.py); graphs share no memory pool.
 `ddp.install()` replaces DDP and torch's futures, for communication hooks.
 `flatten_parameters` moves an RNN's weights as cuDNN does. The first `query()` of an event is always False.
 

@@ -17,27 +17,28 @@ INDEXING = {"index", "index_put", "index_put_", "_index_put_impl_"}
 ALLOCATIONS = {"empty", "empty_strided", "empty_like", "new_empty", "new_empty_strided"}
 COMPOSITE = torch._C.DispatchKey.CompositeImplicitAutograd
 
-generators: list[torch.Generator] = []  # one per device; filled by `install`
+generators: list = []  # one `DeviceGenerator` per device; filled by `install`
+capture = None  # the `CUDAGraph` that is being captured
 _loaded: set[tuple] = set()
 
 
-def _map(function, value):
+def map_tensors(function, value):
     if isinstance(value, Tensor):
         return function(value)
-    return type(value)([_map(function, each) for each in value]) if type(value) in (list, tuple) else value
+    return type(value)([map_tensors(function, each) for each in value]) if type(value) in (list, tuple) else value
 
 
-def _tensors(value) -> list[Tensor]:
+def tensors_in(value) -> list[Tensor]:
     if isinstance(value, Tensor):
         return [value]
-    return [tensor for each in value for tensor in _tensors(each)] if isinstance(value, (list, tuple)) else []
+    return [tensor for each in value for tensor in tensors_in(each)] if isinstance(value, (list, tuple)) else []
 
 
 def _is_on_gpu(name: str, args, kwargs) -> bool:
     """Whether the result of an operation that may pin it would be on a GPU."""
     if name != "_pin_memory" and kwargs.get("device") is not None:
         return kwargs["device"].type == "cuda"
-    return any(tensor.is_cuda for tensor in _tensors(args[:1]))
+    return any(tensor.is_cuda for tensor in tensors_in(args[:1]))
 
 
 class SimulatedCuda(TorchDispatchMode):
@@ -94,7 +95,7 @@ class Call:
         self.operands = [  # (tensor, whether it is written)
             (tensor, bool(argument.alias_info and argument.alias_info.is_write))
             for argument, value in self.given
-            for tensor in _tensors(value)
+            for tensor in tensors_in(value)
         ]
         self.gpus = [tensor.device.index for tensor, _ in self.operands if tensor.is_cuda]
         self.target = kwargs.get("device")
@@ -102,6 +103,8 @@ class Call:
 
     def run_on_device(self):
         self._check()
+        if capture is not None and capture.includes_this_thread():
+            return capture.record(self)
         stream = streams.current_stream(self.gpus[0] if self.target is None or self.to_host else self.target)
         allocates = self.name in ALLOCATIONS
         kernel = stream.device.index, self.name, *(tensor.dtype for tensor, _ in self.operands[:1])
@@ -122,7 +125,7 @@ class Call:
                         memory.access(tensor, stream, write, self.name)
             for peer in peers:
                 peer.wait_stream(stream)
-            result = self._compute(stream, deferred)
+            result = self.compute(stream, deferred)
         self._count(stream, result)
         return result
 
@@ -131,7 +134,7 @@ class Call:
         simple = torch.Tag.pointwise in self.op.tags or self.name in ("copy_", "clone", "zero_", "fill_", "amax", "sum")
         return simple and not stream.is_default and all(memory_of(tensor) for tensor, _ in self.operands)
 
-    def _compute(self, stream: streams.Stream, deferred: bool):
+    def compute(self, stream: streams.Stream, deferred: bool):
         """Run the CPU kernel on host views of the operands, and return device views of its results."""
         storages = {}
         originals = {}
@@ -155,14 +158,14 @@ class Call:
                 memory_of(new).access(new, stream, True, self.name)
             return new
 
-        args = _map(unwrap, self.args)
-        kwargs = {key: _map(unwrap, value) for key, value in self.kwargs.items()}
+        args = map_tensors(unwrap, self.args)
+        kwargs = {key: map_tensors(unwrap, value) for key, value in self.kwargs.items()}
         if self.target is not None:
             kwargs["device"] = torch.device("cpu")
         if deferred:
-            return _map(wrap, self._defer(stream, args, kwargs))
+            return map_tensors(wrap, self._defer(stream, args, kwargs))
         with _drawing_on(stream.device) if torch.Tag.nondeterministic_seeded in self.op.tags else _NOTHING:
-            return _map(wrap, HOST_KERNELS.get(self.name, self.op)(*args, **kwargs))
+            return map_tensors(wrap, HOST_KERNELS.get(self.name, self.op)(*args, **kwargs))
 
     def _defer(self, stream: streams.Stream, args, kwargs):
         """Queue the kernel behind the stream's NCCL operations; returns the tensors that it will fill."""
@@ -175,21 +178,32 @@ class Call:
             with torch.no_grad():
                 values = op(*args, **kwargs)
                 if not in_place:
-                    for tensor, value in zip(_tensors(result), _tensors(values), strict=True):
+                    for tensor, value in zip(tensors_in(result), tensors_in(values), strict=True):
                         tensor.copy_(value)
             task.done.set()
 
         task.start(run)
         return result
 
+    def _reads_values(self) -> bool:
+        """Whether the host needs the values of an operand, for the result or for its shape."""
+        masked = self.name != "index" or any(tensor.dtype is torch.bool for tensor, _ in self.operands[1:])
+        is_sized = any(argument.name == "output_size" and value is not None for argument, value in self.given)
+        tags = self.op.tags
+        needs_shape = torch.Tag.dynamic_output_shape in tags and masked and not is_sized
+        return torch.Tag.data_dependent_output in tags or needs_shape
+
+    def makes_host_wait(self) -> bool:
+        """Whether the operation reads values, or copies from or to pageable memory, which a capture forbids."""
+        if not any(tensor.numel() for tensor, _ in self.operands):
+            return False
+        is_pageable = self.to_host or any(tensor.is_cpu and not memory_of(tensor) for tensor, _ in self.operands)
+        return is_pageable if self.name in COPIES else self._reads_values()
+
     def _count(self, stream: streams.Stream, result) -> None:
         """Count the bytes over PCIe and the host waits that the operation causes."""
         if self.name not in COPIES:
-            masked = self.name != "index" or any(tensor.dtype is torch.bool for tensor, _ in self.operands[1:])
-            is_sized = any(argument.name == "output_size" and value is not None for argument, value in self.given)
-            tags = self.op.tags
-            needs_shape = torch.Tag.dynamic_output_shape in tags and masked and not is_sized
-            if torch.Tag.data_dependent_output in tags or needs_shape:
+            if self._reads_values():
                 streams.host_wait(stream.clock, self.name)
             return
         non_blocking = any(argument.name == "non_blocking" and value for argument, value in self.given)
@@ -197,7 +211,7 @@ class Call:
             pin(result)
             memory_of(result).access(result, stream, True, self.name)
         targets, sources = (result, self.args[0]) if self.name == "_to_copy" else self.args[:2]
-        for target, source in zip(_tensors(targets), _tensors(sources), strict=False):
+        for target, source in zip(tensors_in(targets), tensors_in(sources), strict=False):
             if target.is_cuda != source.is_cuda:
                 pinned = memory_of(source if target.is_cuda else target) is not None
                 kind = f"{'H2D' if target.is_cuda else 'D2H'} {'pinned' if pinned else 'pageable'}"
@@ -236,7 +250,7 @@ _NOTHING = contextlib.nullcontext()
 @contextlib.contextmanager
 def _drawing_on(device: torch.device) -> Iterator[None]:
     """Make CPU kernels draw from the device's generator."""
-    generator = generators[device.index]
+    generator = generators[device.index].state
     kept = torch.get_rng_state()
     torch.set_rng_state(generator.get_state())
     try:

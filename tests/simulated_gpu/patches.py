@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import torch
 from torch import Tensor
 
-from tests.simulated_gpu import cuda_only, distributed, kernels, machine, streams
+from tests.simulated_gpu import cuda_only, distributed, graphs, kernels, machine, streams
 from tests.simulated_gpu.memory import memory_of
 
 CARD = SimpleNamespace(name="simulated GPU", total_memory=16 << 30, major=8, minor=0, multi_processor_count=1)
@@ -16,7 +16,7 @@ CARD = SimpleNamespace(name="simulated GPU", total_memory=16 << 30, major=8, min
 
 def install(properties: machine.Machine) -> None:
     machine.current = properties
-    kernels.generators[:] = [torch.Generator() for _ in range(properties.gpus)]
+    kernels.generators[:] = [graphs.DeviceGenerator() for _ in range(properties.gpus)]
     _pretend_context()
     _patch_torch_cuda()
     _patch_tensor()
@@ -65,7 +65,6 @@ def _patch_torch_cuda() -> None:
         "is_available": True,
         "is_initialized": True,
         "is_bf16_supported": True,
-        "is_current_stream_capturing": False,
         "device_count": len(generators),
         "get_device_name": CARD.name,
         "get_device_properties": CARD,
@@ -78,6 +77,9 @@ def _patch_torch_cuda() -> None:
     vars(torch.cuda).update(
         Stream=streams.Stream,
         Event=streams.Event,
+        CUDAGraph=graphs.CUDAGraph,
+        graph_pool_handle=object,
+        is_current_stream_capturing=graphs.is_capturing,
         stream=streams.use_stream,
         current_stream=streams.current_stream,
         default_stream=streams.default_stream,

@@ -298,6 +298,13 @@ class ComputeConfig(Config):
     )
     channels_last: bool = flag(False, "use the channels-last memory format", tasks=("resnet",))
     compile: bool = flag(False, "compile every stage with torch.compile")
+    cuda_graphs: str = flag(
+        "off",
+        "replay each forward and backward pass as a CUDA graph, which takes the host a fraction of the time to launch; "
+        "auto: for known models, if launching limits the speed",
+        choices=("auto", "on", "off"),
+        const="on",
+    )
 
     @override
     def __post_init__(self) -> None:

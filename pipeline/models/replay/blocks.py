@@ -471,10 +471,15 @@ class Segment:
         with self._redirect(), self.instance.interceptor.suspended(unit):
             yield
 
-    def reachable(self, units: Collection[Unit]) -> Reachable:
-        """Return the state of these units, and of the modules outside all units."""
+    def reachable(self, units: Collection[Unit], *, code: bool = False) -> Reachable:
+        """Return the state of these units, and of the modules outside all units.
+
+        Args:
+            code: include what their methods, their hooks and the loss refer to.
+        """
         others = [unit.module for unit in self.instance.interceptor.units.values() if unit not in units]
-        return Reachable(self.instance.model, functions=False, skip=others)
+        loss = {"loss": self.instance.recipe.loss} if code else None
+        return Reachable(self.instance.model, loss, functions=code, skip=others)
 
 
 def fused(blocks: Sequence[nn.Module], wrap: Callable[[nn.Module], Callable[..., Any]] | None = None) -> Segment | None:

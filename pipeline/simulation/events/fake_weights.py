@@ -142,6 +142,9 @@ class FakeWeights:
     def drop_weights(self) -> None:
         return None
 
+    def expect_changes(self) -> None:
+        return None
+
     def forget_steps(self) -> None:
         return None
 

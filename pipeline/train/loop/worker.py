@@ -56,6 +56,7 @@ from pipeline.report.training_log import NullTrainingLog, TrainingLog
 from pipeline.schedules import program as schedules
 from pipeline.schedules.prediction import has_gradients_to_predict
 from pipeline.settings import Settings
+from pipeline.stage.blocks import GraphOptions
 from pipeline.stage.build import make_stage
 from pipeline.stage.cuda_timer import REFERENCE_BACKWARDS, CudaTimer, make_cuda_timer
 from pipeline.stage.executor import Executor, look_ahead_for
@@ -496,6 +497,9 @@ class Worker(ABC):
         settings = self.settings
         spec = self.plan.spec
         sizes = self.plan.batch.sizes
+        graphs = None
+        if settings.cuda_graphs == "on" and self.world.device.type == "cuda":
+            graphs = GraphOptions(microbatches=self.plan.microbatches, waiter=device_waiter(self.world))
         options = StageOptions(
             seed=settings.seed,
             pipeline=self.world.pipeline,
@@ -509,6 +513,7 @@ class Worker(ABC):
             predicts_weights=spec.predicts_weights_on(self.world.stage),
             trial_obstacle=_trial_obstacle(self.plan, self.world.stage),
             batch_share=sizes[self.world.pipeline] / fmean(sizes) if settings.synchroniser == ALLREDUCE else 1.0,
+            graphs=graphs,
         )
         stage = make_stage(
             self.task.model,
@@ -556,6 +561,7 @@ class Worker(ABC):
             reduced=lambda seconds: self.live_stats.reduced(seconds),
             reduces_early=lambda: isinstance(reducer, GradientReducer) and not reducer.updates_without_overlap,
             delay_reduce=delay_reduce,
+            captures=lambda: self.stage.passes.captures,
             waiter=device_waiter(self.world),
         )
 

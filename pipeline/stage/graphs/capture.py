@@ -1,0 +1,328 @@
+"""Capture a micro-batch's passes as a pair of graphs, and compare the pair with eager passes.
+
+    eager   eager   capture   replay        all on the same inputs, weights and seeds
+      └─noise─┴───difference────┘
+
+None of the four leaves a trace: gradients come from `autograd.grad`, so no hook or collective runs, and buffers,
+generators and accumulated gradients are restored.
+"""
+
+import gc
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from pipeline.core.signatures import signature_of
+from pipeline.models.boundary import is_differentiable
+from pipeline.models.criterion import TensorSums
+from pipeline.models.global_rng import kept_generators
+from pipeline.models.labels import listed_checks
+from pipeline.models.python_state import Reachable
+from pipeline.models.tensor_access import autograd_graph
+from pipeline.stage.chunk import Chunk
+from pipeline.stage.eager_passes import as_leaves
+from pipeline.stage.graphs.comparison import PassResults, agree, precision_floor
+from pipeline.stage.graphs.memory import FixedGradients, FixedWeights
+from pipeline.stage.graphs.pair import Given, Gradients, GraphPair, Layout
+from pipeline.stage.graphs.seeds import GraphSeeds, NotedSeeds
+from pipeline.stage.graphs.watch import ModelWatch
+from pipeline.stage.recompute import ForwardState
+from pipeline.stage.rng import Seeds, python_and_numpy_states
+from pipeline.stage.tied_weights import TiedWeights
+from pipeline.stage.weights import Weights
+from pipeline.transport.device_wait import DeviceWaiter
+from pipeline.transport.protocol import Tensors
+
+TRIAL_GRADIENT = 1 / 64  # scale of the random gradients in a comparison; sums of them stay within float16
+CHANGING_GRADIENTS = "the next stage does not always send gradients for the same outputs"
+
+Compute = Callable[[Chunk, Given, Seeds], tuple[Tensors, TensorSums]]  # runs a forward with the installed weights
+
+
+class NotCapturable(Exception):
+    """A replay would not do what an eager pass does. The message completes "the stage runs eagerly, since ..."."""
+
+
+class _Forward(NamedTuple):
+    """A forward with its autograd graph."""
+
+    inputs: Tensors
+    outputs: Tensors
+    sums: TensorSums
+
+    @property
+    def floating(self) -> list[Tensor]:
+        return [output for output in self.outputs if is_differentiable(output)]
+
+
+class Captures:
+    """A stage's graphs and their memory. They are freed together, since torch gives them one workspace of cuBLAS.
+
+    Args:
+        reachable: the state that the stage's forwards can reach.
+        amp: the autocast dtype, if any.
+
+    Attributes:
+        pairs: (chunk, layout) -> lane -> pair. Each micro-batch in flight has a lane, with a memory pool of its own.
+        pass_bytes: the most memory that one capture has taken, which is about what an eager pass needs.
+    """
+
+    def __init__(
+        self,
+        chunks: Sequence[Chunk],
+        weights: Weights,
+        tied: TiedWeights,
+        compute: Compute,
+        reachable: Reachable,
+        *,
+        device: torch.device,
+        amp: torch.dtype | None,
+        waiter: DeviceWaiter,
+    ) -> None:
+        self.pairs: dict[tuple[int, Layout], dict[int, GraphPair]] = {}
+        self.pass_bytes = 0
+        self.weights = FixedWeights(weights, tied, (module for _, module in reachable.modules.values()))
+        self.gradients = FixedGradients(weights, tied, len(chunks))
+        self.watch = ModelWatch(reachable, self.weights.parameters)
+        self._blocks = nn.ModuleList(module for chunk in chunks for _, module in chunk.modules)
+        self.forward_state = ForwardState(reachable, self._blocks)
+        self._chunks = chunks
+        self._num_slots = len(weights.slots)
+        self._compute = compute
+        self._device = device
+        self._floor = precision_floor([amp, *(parameter.dtype for parameter in self._blocks.parameters())])
+        self._waiter = waiter
+        self._generator = torch.cuda.default_generators[device.index or 0]
+        self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+        self._graphs: list[torch.cuda.CUDAGraph] = []  # includes those of a failed capture
+        self._pools: dict[tuple[int, int] | None, Any] = {}  # by chunk and lane; None for all backward graphs
+        self._upstream: dict[tuple[int, Layout], list[Tensor | None]] = {}  # the lanes share these buffers
+
+    def capture(
+        self, chunk: int, lane: int, given: Given, seed_of: Callable[[int], int], unused: Collection[int]
+    ) -> GraphPair:
+        """Return a new pair for a lane. The caller has loaded `weights`, and holds the generators' lock.
+
+        Args:
+            unused: the floating-point outputs, by position, for which the next stage sends no gradient.
+
+        Raises:
+            NotCapturable: the pair would not equal eager passes. Other errors come from the model, or from CUDA.
+        """
+        with kept_generators(self._device), listed_checks():
+            pair, is_equal = self._capture_and_compare(chunk, lane, given, seed_of, unused)
+        self._free_cached_memory()
+        if not is_equal:
+            raise NotCapturable("a replay differs from an eager pass")
+        self.pairs.setdefault((chunk, given.layout), {})[lane] = pair
+        return pair
+
+    def _capture_and_compare(
+        self, chunk: int, lane: int, given: Given, seed_of: Callable[[int], int], unused: Collection[int]
+    ) -> tuple[GraphPair, Tensor]:
+        noted = NotedSeeds(self._generator, seed_of)
+        first, gradients = self._run_eagerly(chunk, given, noted, partial(self._draw_gradients, unused))
+        expected, _ = self._run_eagerly(chunk, given, NotedSeeds(self._generator, seed_of), lambda _: gradients)
+        noise = expected.distance_from(first)
+        del first
+        upstream = self._upstream.setdefault((chunk, given.layout), gradients)
+        if [buffer is None for buffer in upstream] != [gradient is None for gradient in gradients]:
+            raise NotCapturable(CHANGING_GRADIENTS)
+        self._free_cached_memory()
+        reserved_bytes = torch.cuda.memory_reserved(self._device)
+        pair = self._capture(chunk, lane, given, GraphSeeds(self._generator, noted), upstream)
+        self.pass_bytes = max(self.pass_bytes, torch.cuda.memory_reserved(self._device) - reserved_bytes)
+        return pair, agree(self._replay(chunk, pair, given, seed_of, gradients), expected, noise, self._floor)
+
+    def _free_cached_memory(self) -> None:
+        """Return cached blocks to the driver, since a graph's pool cannot use them. That waits without a deadline."""
+        self._waiter.wait_stream(torch.cuda.current_stream(self._device), "the passes before a capture")
+        torch.cuda.empty_cache()
+
+    # --- what eager passes and a capture share
+
+    @contextmanager
+    def _leaving_no_trace(self) -> Iterator[list[Tensor]]:
+        """Yield the leaves of the weights; afterwards, restore the buffers and attributes."""
+        restore = self.forward_state.save()
+        try:
+            with self.weights.installed() as leaves:
+                yield leaves
+        finally:
+            restore()
+
+    def _forward(self, chunk: int, given: Given, seeds: Seeds) -> _Forward:
+        local = self._chunks[chunk]
+        inputs = as_leaves(given.inputs, local)
+        return _Forward(inputs, *self._compute(local, given._replace(inputs=inputs), seeds))
+
+    def _backward(self, forward: _Forward, leaves: Sequence[Tensor], upstream: Sequence[Tensor | None]) -> Gradients:
+        inputs = [tensor for tensor in forward.inputs if tensor.requires_grad]
+        roots = [output for output, gradient in zip(forward.floating, upstream, strict=True) if gradient is not None]
+        trained = [tensor for tensor in (*inputs, *leaves) if tensor.requires_grad]
+        found: dict[int, Tensor | None] = {}
+        if roots:
+            gradients = [gradient for gradient in upstream if gradient is not None]
+            results = torch.autograd.grad(roots, trained, gradients, allow_unused=True)
+            found = dict(zip(map(id, trained), results, strict=True))
+        of_leaves = [found.get(id(leaf)) for leaf in leaves]
+        of_inputs = [found.get(id(tensor)) for tensor in inputs]
+        return Gradients(of_inputs, of_leaves[: self._num_slots], of_leaves[self._num_slots :])
+
+    def _results(self, outputs: Tensors, sums: TensorSums, gradients: Gradients) -> PassResults:
+        # Counts of correct predictions are left out, since rounding may flip a near tie.
+        totals = [value for value in sums.values() if value.is_floating_point()]
+        buffers = [buffer.clone() for buffer in self._blocks.buffers() if buffer.is_cuda]
+        values = [tensor.detach() for tensor in (*outputs, *totals, *buffers)]
+        return PassResults(values, gradients.of_inputs, [*gradients.of_slots, *gradients.of_loans])
+
+    # --- the four passes
+
+    def _run_eagerly(
+        self, chunk: int, given: Given, seeds: Seeds, gradients_for: Callable[[_Forward], list[Tensor | None]]
+    ) -> tuple[PassResults, list[Tensor | None]]:
+        """Run both passes; return their results, and the gradients of the outputs."""
+        host_generators = torch.get_rng_state(), python_and_numpy_states()
+        weights = self.weights.tensors
+        weights_before = [tensor.clone() for tensor in weights]
+        restore = self.forward_state.save()
+        try:
+            with self.weights.installed() as leaves:
+                forward = self._forward(chunk, given.cloned(), seeds)
+                _check_leaves(forward, leaves)
+                upstream = gradients_for(forward)
+                results = self._results(forward.outputs, forward.sums, self._backward(forward, leaves, upstream))
+            changed = self.watch.change()
+        finally:
+            restore()
+            are_unchanged = [tensor.eq(before).all() for tensor, before in zip(weights, weights_before, strict=True)]
+            for tensor, before in zip(weights, weights_before, strict=True):
+                tensor.copy_(before)
+        if changed is not None:
+            raise NotCapturable(f"its passes change {changed}")
+        if (
+            not torch.equal(host_generators[0], torch.get_rng_state())
+            or host_generators[1] != python_and_numpy_states()
+        ):
+            raise NotCapturable("its forward draws random numbers on the CPU")
+        self._waiter.wait_stream(torch.cuda.current_stream(self._device), "the passes before a capture")
+        if not all(are_unchanged):
+            raise NotCapturable("its forward writes to trained weights")
+        return results, upstream
+
+    def _draw_gradients(self, unused: Collection[int], forward: _Forward) -> list[Tensor | None]:
+        """Return random gradients for the outputs, and leave the generator as it is for a backward that draws."""
+        state = self._generator.get_state()
+        gradients: list[Tensor | None] = []
+        for position, output in enumerate(forward.floating):
+            if not output.requires_grad or position in unused:
+                gradients.append(None)
+            elif output.dim() == 0:
+                gradients.append(torch.ones_like(output))
+            else:
+                gradients.append(torch.randn_like(output).mul_(TRIAL_GRADIENT))
+        self._generator.set_state(state)
+        return gradients
+
+    def _capture(
+        self, chunk: int, lane: int, given: Given, seeds: GraphSeeds, upstream: Sequence[Tensor | None]
+    ) -> GraphPair:
+        fixed = given.cloned()
+        versions = [tensor._version for tensor in fixed.tensors]
+        with self._leaving_no_trace() as leaves, listed_checks() as label_checks:
+            with self._capturing((chunk, lane), seeds) as forward_graph:
+                forward = self._forward(chunk, fixed, seeds)
+            pair = GraphPair(
+                given=fixed,
+                seeds=seeds,
+                forward=forward_graph,
+                outputs=tuple(output.detach() for output in forward.outputs),
+                sums=forward.sums,
+                label_checks=label_checks,
+                overwrites_inputs=versions != [tensor._version for tensor in fixed.tensors],
+                requires_grad=[output.requires_grad for output in forward.floating],
+                upstream=upstream,
+            )
+            # A single lane's backward can reuse the activations that it frees. Several lanes share a pool instead.
+            has_one_lane = sum(local.window for local in self._chunks) == 1
+            with ExitStack() as stack:
+                if any(gradient is not None for gradient in pair.upstream):
+                    pair.backward = stack.enter_context(self._capturing((chunk, lane) if has_one_lane else None, None))
+                gradients = self._backward(forward, leaves, pair.upstream)
+                pair.slots = [slot for slot, gradient in enumerate(gradients.of_slots) if gradient is not None]
+                if pair.slots:
+                    reached = [gradient for gradient in gradients.of_slots if gradient is not None]
+                    torch._foreach_add_(self.gradients.of(chunk, pair.slots), reached)
+            pair.gradients = gradients._replace(of_slots=())
+        return pair
+
+    @contextmanager
+    def _capturing(self, pool: tuple[int, int] | None, seeds: GraphSeeds | None) -> Iterator[torch.cuda.CUDAGraph]:
+        """Capture the body's kernels. `torch.cuda.graph` would wait for the whole device, without a deadline."""
+        graph = _new_graph(() if seeds is None else list(seeds.generators.values()))
+        self._graphs.append(graph)
+        if pool not in self._pools:
+            self._pools[pool] = torch.cuda.graph_pool_handle()
+        with ExitStack() as stack:
+            if gc.isenabled():  # freeing another graph or pinned memory would break the capture
+                gc.disable()
+                stack.callback(gc.enable)
+            self._stream.wait_stream(torch.cuda.current_stream(self._device))
+            stack.enter_context(torch.cuda.stream(self._stream))
+            # Other threads go on querying events and pinning memory.
+            graph.capture_begin(pool=self._pools[pool], capture_error_mode="thread_local")
+            try:
+                try:
+                    yield graph
+                finally:
+                    if seeds is not None:
+                        seeds.end_capture()
+            except BaseException:
+                with suppress(RuntimeError):  # it only reports that the capture is broken; the first error says why
+                    graph.capture_end()
+                raise
+            graph.capture_end()
+
+    def _replay(
+        self,
+        chunk: int,
+        pair: GraphPair,
+        given: Given,
+        seed_of: Callable[[int], int],
+        upstream: Sequence[Tensor | None],
+    ) -> PassResults:
+        buffers = self.gradients.of(chunk, pair.slots)
+        accumulated = [buffer.clone() for buffer in buffers]
+        of_slots: list[Tensor | None] = [None] * self._num_slots
+        restore = self.forward_state.save()
+        try:
+            for buffer in buffers:
+                buffer.zero_()
+            outputs, sums = pair.replay_forward(given, seed_of)
+            pair.replay_backward(tuple(torch.empty(0) if gradient is None else gradient for gradient in upstream))
+            for slot, buffer in zip(pair.slots, buffers, strict=True):
+                of_slots[slot] = buffer.clone()
+            return self._results(outputs, sums, pair.gradients._replace(of_slots=of_slots))
+        finally:
+            restore()
+            for buffer, before in zip(buffers, accumulated, strict=True):
+                buffer.copy_(before)
+
+
+def _new_graph(generators: Sequence[torch.Generator]) -> torch.cuda.CUDAGraph:
+    """Return a graph that may draw from these generators and the default one."""
+    if "num_rng_states" in signature_of(torch.cuda.CUDAGraph.__new__).parameters:  # torch 2.14 has no limit
+        return torch.cuda.CUDAGraph(num_rng_states=len(generators) + 1)
+    return torch.cuda.CUDAGraph()
+
+
+def _check_leaves(forward: _Forward, leaves: Sequence[Tensor]) -> None:
+    """Refuse a forward that reaches a tensor whose gradient the graphs would lose, as a closure over a weight does."""
+    known = set(map(id, (*forward.inputs, *leaves)))
+    for node in autograd_graph(output.grad_fn for output in forward.outputs):
+        if hasattr(node, "variable") and id(node.variable) not in known:
+            raise NotCapturable("its forward uses a trained tensor other than through the attribute of a module")
