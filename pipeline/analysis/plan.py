@@ -22,6 +22,7 @@ from pipeline.analysis.simulate import (
     rounds_that_fit,
     settings_of,
     simulated_efficiency,
+    with_graphs_that_fit,
     with_low_rank_sizes,
     with_rounds_of,
 )
@@ -475,6 +476,8 @@ def _with_strategy(settings: Settings, strategy: Strategy) -> Settings:
     """Return the settings of a run with this strategy."""
     options: dict[str, Any] = dict(strategy.options)
     options.update(pipeline=strategy.schedule, microbatches=strategy.parts, sync=strategy.synchroniser)
+    if settings.cuda_graphs == "auto":  # only all-reduce can lose much by graphs, which its backward cannot overlap
+        options["cuda_graphs"] = "off" if strategy.synchroniser == "allreduce" else "on"
     if strategy.codec:
         options["compressor"] = strategy.codec
     return with_choice(settings, options)
@@ -581,7 +584,8 @@ def _job_of(
     limits = [problem.kind_of(number).memory_bytes for number in proposal.devices]
     job, _ = fitted_to_memory(settings, job, costs, placement, limits=limits)
     settings, _ = rounds_that_fit(settings, job, costs, placement, limits=limits)
-    job, memories = with_rounds_of(settings, job, costs, placement)
+    job, _ = with_rounds_of(settings, job, costs, placement)
+    job, memories = with_graphs_that_fit(settings, job, costs, placement, limits=limits)
     job = with_low_rank_sizes(job, settings)
     return replace(job, seconds_by_worker=_seconds(problem, proposal)), placement, memories
 

@@ -48,7 +48,7 @@ from pipeline.models.partition import stage_ranges
 from pipeline.models.profile_file import DeviceCosts, Profile, read_profile_file
 from pipeline.path_options import with_expanded_paths
 from pipeline.placement import AvailableDevice, Place, Placement
-from pipeline.planning.all_reduce_time import Backend, powersgd_s
+from pipeline.planning.all_reduce_time import Backend, copy_seconds_per_byte, powersgd_s
 from pipeline.planning.balance import MAX_LOAD
 from pipeline.planning.device_types import costs_by_rank, kinds_of, memory_of
 from pipeline.planning.links import link_between
@@ -73,7 +73,8 @@ from pipeline.train.checks.layout import check_layout
 from pipeline.train.checks.output_paths import Output, check_outputs_writable
 from pipeline.train.choices.flushes import FLUSHES_EACH_BATCH, must_flush_each_batch
 from pipeline.train.choices.global_batch import with_global_batch
-from pipeline.train.choices.layout_costs import allows_nccl, shares_counts, strategy_of
+from pipeline.train.choices.graphs import GRAPHS_DO_NOT_FIT, MIN_GAIN, describe_eager, predicted_gain
+from pipeline.train.choices.layout_costs import allows_nccl, graphs_obstacle, shares_counts, strategy_of, uses_graphs
 from pipeline.train.choices.microbatches import script_counts
 from pipeline.train.choices.overlap import AS_GIVEN, decide_extrapolation, describe_rounds, predicted_rounds
 from pipeline.train.choices.prediction import DOES_NOT_FIT
@@ -379,6 +380,8 @@ def _start(
         counts = script_counts(settings, workers=max(placement.depths), has_batch_norm=normalises)
         candidates = list(map(settings.trying_microbatches, counts))
     for settings in candidates:
+        if settings.cuda_graphs == "auto":
+            settings = replace(settings, cuda_graphs=_automatic_graphs(settings, placement, measured, offers))
         balanced_for, _ = predicted_rounds(settings)
         if measured is None:
             costs = emulated_costs(balanced_for, placement)
@@ -399,10 +402,29 @@ def _start(
     if why_block not in ("", AS_GIVEN) and placement.num_pipelines > 1:
         print(describe_rounds(why_block), file=sys.stderr)
     job, memories = with_rounds_of(settings, job, costs, placement)
+    if graphs_obstacle(settings) and settings.cuda_graphs == "on":
+        print(describe_eager(graphs_obstacle(settings)), file=sys.stderr)
+    job, memories = with_graphs_that_fit(settings, job, costs, placement, limits=limits)
+    if costs.over_nccl and uses_graphs(settings) and not job.graphs:
+        print(describe_eager(GRAPHS_DO_NOT_FIT), file=sys.stderr)
     if measured is not None:
         job = replace(job, seconds_by_worker=_seconds_by_worker(placement, costs, by_rank))
     attempt = Attempted(settings, placement, costs, profile, by_rank, limits)
     return _Started(attempt, with_low_rank_sizes(job, settings), memories)
+
+
+def _automatic_graphs(
+    settings: Settings, placement: Placement, measured: Profile | None, offers: Sequence[AvailableDevice]
+) -> str:
+    """Return the value that start-up would give --cuda-graphs auto for a built-in model, if memory allows."""
+    if measured is None or graphs_obstacle(settings) or find_model(settings.model) is None:
+        return "off"
+    profile = at_microbatch(measured, settings)
+    by_rank = _costs_on_devices(placement, profile, _as_surveyed(offers))
+    costs = profiled_costs(settings, placement, profile, by_rank)
+    counts = None if settings.partition is None or costs.unequal else costs.counts
+    gain = predicted_gain(settings, placement, profile, costs.tied, by_rank, counts)
+    return "on" if gain >= MIN_GAIN else "off"
 
 
 def _run(started: _Started, *, trace: str | None) -> Prediction:
@@ -539,11 +561,14 @@ def build_job(
         rules=_job_rules(settings, placement, hetero, servers=len(server_hosts)),
         norm=settings.clip_grad_norm is not None or settings.amp == "fp16",
         lagged_norm=settings.lags_norm(workers),
+        scales_loss=settings.amp == "fp16",
         seed=settings.seed,
         extra_in_flight=settings.extra_in_flight,
         in_flight=settings.in_flight or 0,
         predicts_weights=settings.predict_weights,
         launch_costs=MEASURED_LAUNCH_COSTS if costs.over_nccl else None,
+        graphs=costs.over_nccl and uses_graphs(settings),
+        copy_byte_s=copy_seconds_per_byte(costs.blocks),
         nccl_duplex=uses_duplex(settings.nccl_duplex, os.environ),
         waits_for_transfers=settings.waits_for_transfers,
         shares_counts=shares_counts(settings),
@@ -678,13 +703,24 @@ def with_rounds_of(
     return job, worker_memories(settings, job, costs, placement)
 
 
+def with_graphs_that_fit(
+    settings: Settings, job: TimedJob, costs: StageCosts, placement: Placement, *, limits: Sequence[float]
+) -> tuple[TimedJob, tuple[WorkerMemory, ...]]:
+    """Return the job without CUDA graphs unless an eager pass fits beside them, and its `worker_memories`."""
+    if job.graphs:
+        memories = worker_memories(settings, job, costs, placement, graphs=True)
+        if max(memory.with_eager_pass / limit for memory, limit in zip(cycle(memories), limits)) <= MAX_LOAD:
+            return job, memories
+    return replace(job, graphs=False), worker_memories(settings, job, costs, placement)
+
+
 def _load(memories: Sequence[WorkerMemory], limits: Sequence[float]) -> float:
     """Return the share of its memory that the fullest rank needs."""
     return max(memory.total / limit for memory, limit in zip(cycle(memories), limits))
 
 
 def worker_memories(
-    settings: Settings, job: TimedJob, costs: StageCosts, placement: Placement
+    settings: Settings, job: TimedJob, costs: StageCosts, placement: Placement, *, graphs: bool = False
 ) -> tuple[WorkerMemory, ...]:
     """Estimate each worker's memory above an idle process's; for one pipeline only, if all pipelines are equal."""
     on_gpus = _on_own_gpus(settings, placement)
@@ -696,7 +732,7 @@ def worker_memories(
             costs.blocks, costs.of(pipeline).counts, schedule_of(job.schedule),
             replace(job.of(pipeline).shape(pipeline), ordered=nccl and job.depth(pipeline) > 1), worker,
             moments=moments, footprint=footprint, tied=costs.tied, input_bytes=costs.input_bytes,
-            recompute=settings.recompute,
+            recompute=settings.recompute, graphs=graphs,
         )
         for pipeline in range(len(job.by_pipeline) or 1)
         for worker in range(job.depth(pipeline))

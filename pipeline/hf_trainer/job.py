@@ -48,6 +48,7 @@ from pipeline.stepped.job import SteppedJob, Vote
 from pipeline.stepped.options import check_loop_options
 from pipeline.stepped.peers import Peers
 from pipeline.train.attempts.attempt_settings import attempt_decisions
+from pipeline.train.choices.graphs import describe_eager
 from pipeline.train.plan import BatchPlan, Evaluation
 from pipeline.train.startup import set_up_device
 from pipeline.unchanged.script_barriers import ending_with_the_group
@@ -108,6 +109,8 @@ class TrainerJob:
         given = attempt_decisions(options.settings, world)
         if given.settings.init is not None and any(part in self._trained_in_stages for part in model.modules()):
             given = given.add(init=None, init_partial=False)  # --init would undo the earlier training
+        asks_for_graphs = given.settings.cuda_graphs == "on"
+        given = given.add(cuda_graphs="off")
         settings = given.settings
         self._must_split = options.settings.microbatches is not None  # a count that the launcher gives changes no loss
         self._accumulate = args.gradient_accumulation_steps
@@ -123,6 +126,8 @@ class TrainerJob:
         self.gradients = UpdateGradients(self._loop)
         with logging_rank(world.rank):
             logger.info(describe_batch(model, settings, world, accumulate=self._accumulate))
+            if asks_for_graphs:
+                logger.info(describe_eager("a Trainer's loss keeps records of every batch in Python"))
             set_up_device(settings, world)
 
     @classmethod

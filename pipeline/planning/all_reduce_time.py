@@ -41,6 +41,7 @@ FLOAT32_BYTES = 4
 MAX_BUCKETS_PER_BLOCK = 16  # more would not change a prediction
 GPU_MEMORY_BYTES_PER_S = 900e9  # a V100's bandwidth; profiles do not record it
 CPU_MEMORY_BYTES_PER_S = 20e9
+STEP_PASSES = 5  # SGD with momentum reads three values per weight and writes two; Adam needs more
 TREE_EFFICIENCY = 0.92 * 0.7  # the efficiency that NCCL's tuner assumes for its tree, at 4 and at 25 MiB
 SENT_SHARES = {"": 1.0, BF16: 0.5, INT8: ROW_BYTES / (FLOAT32_BYTES * BLOCK)}  # bytes sent per float32 byte
 
@@ -334,3 +335,11 @@ def ring_latency_s(hosts: Sequence[str], latency_s: Callable[[str, str], float])
     lap_s = sum(latency_s(source, to) for source, to in hops if source != to)
     laps = 2 * (len(hosts) - 1) / len(hosts)
     return max(latency_s(*hop) for hop in set(hops)) + laps * lap_s
+
+
+def copy_seconds_per_byte(costs: Sequence[BlockCost]) -> float:
+    """Return how long a GPU takes to read and write a byte, as far as its optimiser steps show its bandwidth."""
+    timed = [cost for cost in costs if cost.update_s and cost.parameter_bytes]
+    largest = max(timed, key=lambda cost: cost.update_s, default=None)
+    bytes_per_s = 0.0 if largest is None else STEP_PASSES * largest.parameter_bytes / largest.update_s
+    return 2 / max(bytes_per_s, GPU_MEMORY_BYTES_PER_S)

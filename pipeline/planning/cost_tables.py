@@ -6,7 +6,7 @@ i 0      ∞   2   5   6          its work: forwards and backwards, the optimise
   2      ∞   ∞   ∞   1        ∞ if the stage does not fit into the device's memory
 
 The part of an exchange between hosts that no computation hides is added to the work. A GPU's passes take at least as
-long as its host needs to launch them.
+long as its host needs to launch them. CUDA graphs shorten that, but copy a stage's messages.
 
 Every term of the time model is defined here: work, messages, tied weights and the exposed exchange. Times by stage suit
 dynamic programming, which finds partitions; `layout_time.py` combines the same terms into the speed of a whole layout.
@@ -15,7 +15,7 @@ dynamic programming, which finds partitions; `layout_time.py` combines the same 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from itertools import accumulate, pairwise
 from math import ceil
 from typing import NamedTuple
@@ -24,7 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pipeline.core.host_path import MEASURED_HOST_PATH
-from pipeline.core.launch_costs import MAX_QUEUED_FORWARDS, MEASURED_LAUNCH_COSTS
+from pipeline.core.launch_costs import MEASURED_LAUNCH_COSTS, MIN_QUEUED_FORWARDS
 from pipeline.core.memory_footprint import NO_FOOTPRINT, STAGED_SHARE
 from pipeline.core.nccl_kernels import transfer_cost
 from pipeline.models.memory_terms import block_memory
@@ -33,6 +33,7 @@ from pipeline.planning.all_reduce_time import (
     Backend,
     all_reduce_cost,
     coded_share,
+    copy_seconds_per_byte,
     exact_share_in_rounds,
     exact_share_of,
     gradients_of,
@@ -59,6 +60,7 @@ SATURATING_LOAD = 1 / CONTENTION
 # Without a flush, the stages reach a synchronous server in turn, so one stage's push overlaps another's pull.
 CONTENTION_IN_TURN = CONTENTION / 2
 EXPOSED_OF_A_WAVE = 0.75  # exposed share of a wave's host path; in simulations, batches in flight hide the rest
+GRAPH_GROWTH = 1.25  # a stage's memory with CUDA graphs over that without; `stage.memory_estimate` is more exact
 
 
 class Tie(NamedTuple):
@@ -111,6 +113,8 @@ class CostTables:
         self._updates: Floats = updates / problem.accumulate
         self._launches = np.stack([_spans([b.launch_s or 0.0 for b in kind.costs[parts]]) for kind in problem.kinds])
         self._launch_times = cache(self._launch_times_of)
+        self._replays = cache(self._replays_of)
+        self._no_copies = np.zeros_like(self._launches)
         self.trained = self._gradients - self._borrowed
         self._block_gradients = [gradients_of(block, problem.tied) for block in blocks]
         self._exact_share = exact_share_of(self._block_gradients)
@@ -142,7 +146,7 @@ class CostTables:
             if self.problem.ordered:  # at most this many tied gradients or weights are received ahead of their use
                 messages = messages + max(0, versions.max() - 2) * (self._lent + self._borrowed)
                 sent = entering * (stage > 0) + leaving * (stage < stages - 1)
-                messages = messages + MAX_QUEUED_FORWARDS * sent  # queued by the host, ahead of its GPU
+                messages = messages + MIN_QUEUED_FORWARDS * sent  # queued by the host, ahead of its GPU
             activations = entering + self.kept
             whole = self.problem.recompute & (in_flight - split > MAX_KEPT_BY_LAYER)
             waiting = (in_flight - 1 - split) * np.where(whole, entering, activations) + split * activations
@@ -186,7 +190,7 @@ class CostTables:
 
     def passes(self, stage: int, stages: int) -> Floats:
         """Return (kind, i, j) seconds per batch of a stage's forwards and backwards, with recomputation and bubble."""
-        device_s = self.seconds + self.repeats(stage, stages) * self.forwards
+        device_s = self.seconds + self.repeats(stage, stages) * self.forwards + self.copies(stage, stages)
         seconds: Floats = np.maximum(device_s, self.launches(stage, stages)) * self.steps(stages)
         return seconds
 
@@ -203,15 +207,40 @@ class CostTables:
         """Return (kind, i, j) seconds per micro-batch in which a GPU's host launches a stage's work."""
         neighbours = (stage > 0) + (stage < stages - 1)
         tries_step = self.strategy.predicts_weights and has_gradients_to_predict(stage, self._update_spec(stages))
-        return self._launch_times(neighbours, self.repeats(stage, stages), tries_step)
+        times = partial(self._launch_times, neighbours, self.repeats(stage, stages), tries_step)
+        if not self.strategy.graphs:
+            return times(False)
+        return np.where(self._replays(stage, stages), times(True), times(False))
 
-    def _launch_times_of(self, neighbours: int, repeats: int, tries_step: bool) -> Floats:
+    def copies(self, stage: int, stages: int) -> Floats:
+        """Return (kind, i, j) seconds per micro-batch in which a GPU copies messages to and from its CUDA graphs."""
+        if not self.strategy.graphs or not self.problem.ordered:
+            return self._no_copies
+        byte_s = np.array(
+            [copy_seconds_per_byte(kind.costs[self.strategy.microbatches]) for kind in self.problem.kinds]
+        )
+        nbytes = (1 + (stage > 0)) * self.entering[:, None] + self.entering[None, :]
+        seconds: Floats = self._replays(stage, stages) * byte_s[:, None, None] * nbytes
+        return seconds
+
+    def _replays_of(self, stage: int, stages: int) -> NDArray[np.bool_]:
+        """Return (kind, i, j) whether a stage has the memory for its CUDA graphs, and for an eager pass beside them."""
+        if not np.isfinite(self.memory_limit).any():
+            return np.ones(self.seconds.shape, bool)
+        per_worker = self.strategy.stages_per_worker
+        needs = self.needs(stages, replicas=2)[stage]
+        with_eager_pass = GRAPH_GROWTH * needs + self.entering[:, None] + self.kept
+        fits: NDArray[np.bool_] = with_eager_pass <= self.memory_limit[:, None, None] / per_worker
+        return fits
+
+    def _launch_times_of(self, neighbours: int, repeats: int, tries_step: bool, graphs: bool) -> Floats:
         if not self.problem.ordered:
             return np.zeros_like(self._launches)
         costs = MEASURED_LAUNCH_COSTS
         steps_s = costs.update_s + tries_step * costs.trial_step_s
         update_s = steps_s / (self.problem.accumulate * self.strategy.microbatches)
-        return self._launches * (1 + repeats / 2) + costs.microbatch_s(neighbours) + update_s
+        kernels_s = self._launches * (0 if graphs else 1 + repeats / 2)
+        return kernels_s + costs.microbatch_s(neighbours, graphs=graphs) + update_s
 
     def repeats(self, stage: int, stages: int) -> int:
         """Return how often a stage computes each forward again."""
@@ -245,9 +274,12 @@ class CostTables:
         """Return the (i, j) share of a GPU's gradients that leave after its backward.
 
         Those gradients are the largest parameter of the stage's first block, or half a bucket if that is larger.
+        A CUDA graph runs no hook, so all of its gradients leave afterwards.
         """
         if not self.problem.ordered:
             return np.zeros_like(self.trained)
+        if self.strategy.graphs:
+            return np.ones_like(self.trained)
         largest = np.array([*(block.largest_bytes for block in self._block_gradients), 0])
         last_bytes = np.maximum(largest, bucket_bytes / 2)[:, None]
         shares: Floats = last_bytes / np.maximum(self.trained, last_bytes)

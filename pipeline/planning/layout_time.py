@@ -86,6 +86,7 @@ class LayoutTimes:
         for stage, (worker, kind, i, j) in enumerate(self._stages(devices, counts)):
             again = costs.repeats(stage, len(counts))
             passes[worker] += float(costs.seconds[kind, i, j] + again * costs.forwards[kind, i, j])
+            passes[worker] += float(costs.copies(stage, len(counts))[kind, i, j])
             updates[worker] += float(costs.updates(stage, len(counts))[kind, i, j])
         return list(map(PipelineTime, passes, updates))
 

@@ -78,6 +78,7 @@ class Strategy:
         extra_in_flight, in_flight, predicts_weights, waits_for_transfers: as in `PipelineSpec`.
         predicts_one_step: a prediction without a trial step only repeats the last step, whatever the delay.
         nccl_duplex: on GPUs, each direction between two stages has its own communicator.
+        graphs: GPUs replay their passes as CUDA graphs, where their memory allows.
         shares_counts: replicas that average gradients first average their loss normalisers.
         fragments: the parts of the weights that are exchanged in turn.
         gathered: if not 0, each replica sends this share of its weights' bytes to every other replica, without a ring.
@@ -123,6 +124,7 @@ class Strategy:
     zero_staleness: bool = False
     compresses_activations: bool = False
     codec: str = ""
+    graphs: bool = False
 
     @cached_property
     def definition(self) -> Schedule:

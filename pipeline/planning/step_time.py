@@ -167,6 +167,7 @@ class StepTimes:
         forward = self._forwards[worker, starts, ends]
         backward = self._backwards[worker, starts, ends]
         again = self._problem.recompute * forward
+        backward = backward + self._tables.copies(stage, self._spec.stages)[self._kinds[worker], starts, ends]
         launch_s = self._tables.launches(stage, self._spec.stages)[self._kinds[worker], starts, ends]
         waiting_s = np.maximum(0.0, launch_s - forward - backward - again)  # the GPU's wait for its host to launch
         forward = forward + waiting_s / 2

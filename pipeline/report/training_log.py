@@ -193,7 +193,7 @@ class TrainingLog:
             )
         self._of_updates = of_updates
         self._on_window = on_window
-        self._grad_norm: float | None = None  # the last update's gradient norm
+        self._grad_norm: float | Tensor | None = None  # the last update's gradient norm
         self._settings = settings
         self._step_schedule = step_schedule
         self._is_logging_rank = is_logging_rank
@@ -347,7 +347,9 @@ class TrainingLog:
         self.totals.reach(batch_index)
         self.totals.leave_out(untrained)
 
-    def updated(self, batches: int, batch_index: int, sums: dict[str, Tensor], grad_norm: float | None = None) -> None:
+    def updated(
+        self, batches: int, batch_index: int, sums: dict[str, Tensor], grad_norm: float | Tensor | None = None
+    ) -> None:
         """Record an update with the `sums` of its batches, and its gradient norm if that was computed.
 
         The job has reached the global batch `batch_index`, which is `batches` in the step schedule.
@@ -463,7 +465,7 @@ class TrainingLog:
         samples = now.trained_samples - self._window_start.trained_samples
         update = self._step_schedule.updates_after(batches)
         sums = for_means(_sum_of(self._window))
-        more = {} if self._grad_norm is None else {"grad_norm": self._grad_norm}
+        more = {} if self._grad_norm is None else {"grad_norm": float(self._grad_norm)}
         if (tokens := sums.get(INPUT_TOKENS, sums.get("words"))) and sums.get("samples") and seconds > 0:
             more["tokens_per_s"] = tokens / sums["samples"] * samples / seconds  # some pipelines' sums may be late
         printed = list(more) if self._settings.task == FIT else []

@@ -235,8 +235,9 @@ def _version_of_each_forward(order: Iterable[Action]) -> Iterator[int]:
 #     stage 0 of 2, 2 micro-batches    F0 F1 B0 F2 B1 U1 F3 B2 B3 U3
 #     with_delayed_weights             F0 F1 B0 K2 F2 B1 U1 F3 B2 B3 K3 U3 D3
 #     with_lagged_norm                 F0 F1 B0 F2 B1 SN1 U1 F3 B2 B3 SN3 U3 RN1 RN3
+#     with_deferred_norm               F0 F1 B0 F2 B1 U1 F3 B2 B3 SN1 U3 SN3 RN1 RN3
 #
-# A program ends at a drain, and neither pass leaves anything pending across it.
+# A program ends at a drain, and no pass leaves anything pending across it.
 
 
 def with_delayed_weights(order: Iterable[Action], ends_update: Callable[[int], bool]) -> Program:
@@ -311,4 +312,24 @@ def with_lagged_norm(order: Iterable[Action], lag: int) -> Program:
             yield Action(Op.SEND_NORM, action.microbatch)
         yield action
     for microbatch in sent:
+        yield Action(Op.RECV_NORM, microbatch)
+
+
+def with_deferred_norm(order: Iterable[Action], lag: int) -> Program:
+    """Like `with_lagged_norm`, but each update clips by itself, and its norm is sent only before the next update.
+
+    No loss scale depends on the norms, so they are received just before the update that needs them. `lag` is over 1.
+    """
+    updates = deque[int]()  # those whose norms have yet to be received
+    for action in order:
+        if action.op is Op.UPDATE:
+            if updates:
+                yield Action(Op.SEND_NORM, updates[-1])
+            if len(updates) == lag:
+                yield Action(Op.RECV_NORM, updates.popleft())
+            updates.append(action.microbatch)
+        yield action
+    if updates:
+        yield Action(Op.SEND_NORM, updates[-1])
+    for microbatch in updates:
         yield Action(Op.RECV_NORM, microbatch)

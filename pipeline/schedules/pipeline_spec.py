@@ -61,6 +61,7 @@ class PipelineSpec:
         paced: whether a staleness gate precedes every forward.
         norm: whether the global gradient norm is computed before every update.
         lagged_norm: whether that norm takes the other workers' parts from `workers` updates before, without waiting.
+        scales_loss: whether the norm also decides the loss scale, and whether to skip the update.
         ties: the links that carry tied parameters; `tie` is shorthand for a single link.
         ties_sent_before: whether the caller sends the tied weights before the program, which then sends none.
         ordered: whether all device transfers are launched in one shared order (`launch_order.py`).
@@ -86,6 +87,7 @@ class PipelineSpec:
     paced: bool = False
     norm: bool = False
     lagged_norm: bool = False
+    scales_loss: bool = False
     tie: TieLink | None = None
     ties: tuple[TieLink, ...] = ()
     ties_sent_before: bool = False
@@ -116,6 +118,11 @@ class PipelineSpec:
         if self.flushes_each_batch or self.workers == 1:
             return 1
         return self.accumulate
+
+    @property
+    def defers_norm(self) -> bool:
+        """Whether a lagged norm is sent one update late, so that no host waits for its GPU to finish a backward."""
+        return self.norm and self.lagged_norm and self.ordered and not self.scales_loss
 
     @property
     def links(self) -> tuple[TieLink, ...]:

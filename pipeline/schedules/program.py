@@ -23,6 +23,7 @@ from pipeline.schedules.orders import (
 )
 from pipeline.schedules.passes import (
     with_borrowed_weights,
+    with_deferred_norm,
     with_delayed_weights,
     with_lagged_norm,
     with_mixing,
@@ -129,7 +130,9 @@ def _unordered(schedule: Schedule, spec: PipelineSpec, worker: int, feed: Iterab
         order = (action for action in order if action.op not in (Op.SEND_TIED_WEIGHT, Op.RECV_TIED_WEIGHT))
     if spec.replicas > 1:
         order = with_reduce(order)
-    if spec.norm:
+    if spec.defers_norm:
+        order = with_deferred_norm(order, spec.workers)
+    elif spec.norm:
         order = with_lagged_norm(order, spec.workers) if spec.lagged_norm else with_norm(order)
     order = with_transfers(order, worker, spec)
     if spec.paced:

@@ -39,6 +39,7 @@ from pipeline.stage.protocols import HandBack, NoMixer, NoReducer, Reducer, Stag
 from pipeline.stage.stage import Stage
 from pipeline.stage.tied_weights import BorrowedParameter, Tie, links_of
 from pipeline.torch_internals import is_profiling
+from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
 from pipeline.transport.protocol import Tensors, Transport
 
 LOOK_AHEAD = 6  # receives are posted this many actions ahead
@@ -66,7 +67,7 @@ class Executor:
         observers: act around the actions, the first of them outermost.
         after_update: is called after each update, with its last micro-batch.
         look_ahead: how many actions a program is read ahead.
-        late_checks: lets a forward on a GPU check its labels without waiting for the result.
+        waiter: waits for the stage's GPU, if it has one.
         timeout_s: how long other ranks wait for this one. A first slow pass or load restarts their timeout.
     """
 
@@ -84,7 +85,7 @@ class Executor:
         observers: Sequence[Observer] = (),
         after_update: Callable[[int], object] = lambda microbatch: None,
         look_ahead: int = LOOK_AHEAD,
-        late_checks: LateChecks | None = None,
+        waiter: DeviceWaiter = DEFAULT_WAITER,
         timeout_s: float = inf,
     ) -> None:
         self.stage = stage
@@ -96,19 +97,21 @@ class Executor:
         self.observers = list(observers)
         self.handlers = self._handlers()
         self.flight_recorder = FlightRecorder(position, spec)
-        self.lagged_norm = LaggedNorm(stage, transport, position=position, workers=spec.workers)
+        self.lagged_norm = LaggedNorm(stage, transport, position=position, workers=spec.workers, waiter=waiter)
         self._after_update = after_update
         self._links = spec.links
         self._tied_names = _names_by_link(ties, spec)
         self._guard = guard or nullcontext()
         self._look_ahead = look_ahead
         self._ordered = spec.ordered
+        self._defers_norm = spec.defers_norm
+        self._scales_loss = spec.scales_loss
         self._ends_update = spec.ends_update
         self._buffers = make_buffers(position, spec)
         self._feed = StageFeed()  # that of the running program
         self._apply_update = True
         self._empty: set[tuple[int, int | None]] = set()  # (micro-batch, stage) of the empty micro-batches in flight
-        self._late_checks = late_checks
+        self._late_checks = LateChecks(partial(waiter.wait_event, what="the check of labels"))
         self._slow_passes = SlowPasses(timeout_s)
 
     def _handlers(self) -> Handlers:
@@ -188,7 +191,7 @@ class Executor:
     def _feeding(self, feed: StageFeed) -> Iterator[None]:
         self._feed = feed
         try:
-            with nullcontext() if self._late_checks is None else self._late_checks.collecting():
+            with self._late_checks.collecting():
                 yield
         finally:
             self._feed = StageFeed()  # a feed may keep loader processes alive
@@ -340,7 +343,11 @@ class Executor:
 
     def _norm(self, action: Action) -> None:
         """Compute the global gradient norm, independently of the partition, by all-gathering per-parameter squares."""
-        mine = self.stage.updater.gradient_squares().cpu()
+        squares = self.stage.updater.gradient_squares()
+        if self.workers == 1 and squares.is_cuda and not self._scales_loss:
+            self.stage.updater.clip_on_device(squares.sum())
+            return
+        mine = squares.cpu()
         others = [worker for worker in range(self.workers) if worker != self.position]
         for worker in others:
             self.transport.send(worker, "N", action.microbatch, (mine,))
@@ -348,9 +355,14 @@ class Executor:
         self._apply_update = self.stage.updater.apply_norm(exact_sum(torch.cat([mine, *theirs]).tolist()))
 
     def _send_norm(self, action: Action) -> None:
-        self._apply_update = self.lagged_norm.send(action.microbatch)
+        if self._defers_norm:
+            self.lagged_norm.send(action.microbatch)
+        else:
+            self._apply_update = self.lagged_norm.send_and_clip(action.microbatch)
 
     def _update(self, action: Action) -> None:
+        if self._defers_norm:
+            self.lagged_norm.clip()
         with self._guard:  # a background round must read the weights and their step together
             if self._apply_update:
                 self.mixer.before_update()

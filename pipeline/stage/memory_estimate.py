@@ -8,6 +8,8 @@ activations     │ for micro-batches in flight, plus the workspace of one block
 communication   ┘ messages in transit, and the synchroniser's state and buffers
 
 Validation runs the same micro-batches without gradients or saved activations, so it is never the peak.
+
+CUDA graphs keep their memory for good: a pool for each micro-batch in flight, and one for the backward passes.
 """
 
 import math
@@ -17,19 +19,23 @@ from dataclasses import astuple, dataclass, replace
 from functools import cached_property
 
 from pipeline.core.actions import BACKWARD_SHARES, Action, Op
-from pipeline.core.launch_costs import MAX_QUEUED_FORWARDS
+from pipeline.core.launch_costs import max_queued_forwards
 from pipeline.core.memory_footprint import BF16_BUCKETS, BUCKETS, NO_FOOTPRINT, STAGED_SHARE, Footprint
 from pipeline.models.memory_terms import NO_SCRATCH, BlockMemory, StepScratch, block_memory
 from pipeline.models.profile_file import BlockCost, TiedSize
 from pipeline.schedules.orders import Schedule
 from pipeline.schedules.pipeline_spec import Partner, PipelineSpec, TieLink
 from pipeline.schedules.prediction import records_two_steps
-from pipeline.schedules.program import peak_versions, receive_buffers, recomputed_stages, updates_of
+from pipeline.schedules.program import max_in_flight, peak_versions, receive_buffers, recomputed_stages, updates_of
 
 
 @dataclass(frozen=True, kw_only=True)
 class WorkerMemory:
-    """A worker's memory in bytes, by purpose."""
+    """A worker's memory in bytes, by purpose.
+
+    Attributes:
+        eager_pass: the room that must stay free beside CUDA graphs, for a short batch or a validation.
+    """
 
     weights: int
     versions: int
@@ -37,9 +43,14 @@ class WorkerMemory:
     gradients: int
     activations: int
     communication: int
+    eager_pass: int = 0
 
     @property
     def total(self) -> int:
+        return self.with_eager_pass - self.eager_pass
+
+    @property
+    def with_eager_pass(self) -> int:
         return sum(astuple(self))
 
 
@@ -98,6 +109,7 @@ def estimate_memory(
     input_bytes: int = 0,
     recompute: bool = False,
     may_try_step: bool = True,
+    graphs: bool = False,
 ) -> WorkerMemory:
     """Return the peak memory of `worker`, on top of what its process needs without a model.
 
@@ -109,6 +121,7 @@ def estimate_memory(
         input_bytes: the size of one micro-batch at the first stage.
         recompute: layers are recomputed, and store only their inputs.
         may_try_step: as for `records_two_steps`.
+        graphs: the passes are replays of CUDA graphs.
     """
     stages = _held(costs, counts, spec, worker, input_bytes, recompute=recompute)
     names = {name for stage in stages.values() for name in stage.names}
@@ -145,7 +158,7 @@ def estimate_memory(
     ahead = 0
     if spec.ordered:
         ahead = _received_ahead(stages, links, schedule, steady, worker, feed)
-        ahead += MAX_QUEUED_FORWARDS * _messages(stages, spec)  # sends that the host has queued ahead of its GPU
+        ahead += max_queued_forwards(graphs=graphs) * _messages(stages, spec)  # sends that are queued for the GPU
     memory = WorkerMemory(
         weights=weights + sum(tie.nbytes for tie in borrowed),
         versions=(versions - 1 + records_two_steps(worker, spec, may_try_step=may_try_step)) * trained,
@@ -154,8 +167,31 @@ def estimate_memory(
         activations=activations,
         communication=_messages(stages, spec) + lent + ahead + round(exchanged),
     )
+    if graphs:
+        lanes = max_in_flight(schedule, steady, worker)
+        pools, eager_pass = _graph_pools(stages, lanes, spec.microbatches)
+        memory = replace(
+            memory,
+            versions=memory.versions + (versions > 1) * trained + sum(tie.nbytes for tie in borrowed if not tie.frozen),
+            optimiser=round(moments * trained) + in_step,
+            gradients=2 * trained,  # the sums, and one backward's own
+            activations=pools,
+            eager_pass=eager_pass,
+        )
     staged = min(trained * footprint.staged, STAGED_SHARE * memory.total)
     return replace(memory, communication=memory.communication + round(staged))
+
+
+def _graph_pools(stages: Mapping[int, _HeldStage], lanes: Mapping[int, int], microbatches: int) -> tuple[int, int]:
+    """Return the bytes of the activations in a worker's graphs, and those of a batch that runs eagerly beside them."""
+    workspace = max(block.workspace for held in stages.values() for block in held.blocks)
+    pools = workspace
+    eager = workspace
+    for stage, held in stages.items():
+        input_gradient = held.entering if stage else 0
+        pools += lanes[stage] * (held.kept + held.leaving + input_gradient) + held.leaving
+        eager += min(lanes[stage], microbatches) * held.kept
+    return pools, eager
 
 
 def bytes_by_link(

@@ -54,7 +54,7 @@ class Updater:
 
     Attributes:
         backwards: the backward passes since the last update, counted under weight prediction.
-        grad_norm: the last update's global gradient norm, if clipping or float16 needs it.
+        grad_norm: the last update's global gradient norm, if clipping or float16 needs it; it may still be on a GPU.
         on_gradients: is called with an update's gradients before they are cleared.
     """
 
@@ -87,14 +87,14 @@ class Updater:
         self._trial_step = self._make_trial_step()
         self._predict: Callable[[], None] | None = None  # makes the prediction that forwards now use, if any
         self._is_prediction_outdated = False  # whether the weights have changed since the last prediction
-        self._clip_factor = 1.0  # factor by which the last update's gradients were clipped
+        self._clip_factor: float | Tensor = 1.0  # factor by which the last update's gradients were clipped
         scale = options.loss_scale if options.amp is torch.float16 else 1.0
         self.scaler = LossScaler(scale=scale, growth_interval=options.loss_scale_growth)
         self.held_memory = HeldMemory(device)
         self.backwards = 0
         self.updates = 0
         self.skipped_updates = 0
-        self.grad_norm: float | None = None
+        self.grad_norm: float | Tensor | None = None
         self.on_gradients: Callable[[list[Tensor | None]], object] | None = None
 
     def _build_optimizer(self, factory: OptimizerFactory) -> None:
@@ -196,11 +196,13 @@ class Updater:
         """
         self._tied.complete_gradients()
         gradients = self._weights.all_gradients()
-        squares = torch.zeros(len(gradients), dtype=torch.float64, device=self._device)
-        present = [slot for slot, gradient in enumerate(gradients) if gradient is not None]
-        if present:
-            norms = torch._foreach_norm([g for g in gradients if g is not None], 2, dtype=torch.float64)
-            squares[present] = (torch.stack(norms) / self.scaler.scale).square()
+        present = [gradient for gradient in gradients if gradient is not None]
+        if not present:
+            return torch.zeros(len(gradients), dtype=torch.float64, device=self._device)
+        norms = iter(torch._foreach_norm(present, 2, dtype=torch.float64))
+        zero = torch.zeros((), dtype=torch.float64, device=self._device)  # indexing by a list would wait for a GPU
+        squares = torch.stack([zero if gradient is None else next(norms) for gradient in gradients])
+        squares = (squares / self.scaler.scale).square()
         for slot in self._unclipped:
             squares[slot] *= 0  # an overflow still shows
         return squares
@@ -220,10 +222,11 @@ class Updater:
         """Unscale and clip the gradients, given the global squared norm; return False to skip the update (overflow)."""
         finite = math.isfinite(squared)
         self.grad_norm = math.sqrt(squared)
-        self._clip_factor = 1.0
+        clip_factor = 1.0
         if finite and self._options.max_norm is not None:
-            self._clip_factor = min(1.0, self._options.max_norm / (squared**0.5 + 1e-6))
-        factor = 1.0 / self.scaler.scale * self._clip_factor
+            clip_factor = min(1.0, self._options.max_norm / (squared**0.5 + 1e-6))
+        self._clip_factor = clip_factor
+        factor = 1.0 / self.scaler.scale * clip_factor
         by_factor: dict[float, list[Tensor]] = {}
         for slot, gradient in enumerate(self._weights.gradients):
             if gradient is not None:
@@ -239,6 +242,25 @@ class Updater:
             self._state.commit_statistics()
             return False
         return True
+
+    def clip_on_device(self, squared: Tensor) -> None:
+        """Like `unscale_and_clip` without a loss scale, for a float64 scalar that the host does not read."""
+        assert self._options.max_norm is not None
+        norm = squared.sqrt()
+        factor = torch.where(norm.isfinite(), self._options.max_norm / (norm + 1e-6), 1.0).clamp(max=1.0)
+        self.grad_norm = norm
+        self._clip_factor = factor
+        rounded = factor.float()
+        in_float32 = []
+        for slot, gradient in enumerate(self._weights.gradients):
+            if gradient is None or slot in self._unclipped:
+                continue
+            if gradient.dtype is torch.float32:
+                in_float32.append(gradient)
+            else:  # a factor without dimensions would first be rounded to the gradient's 16 bits
+                gradient.mul_((rounded if gradient.itemsize < 4 else factor).view([1] * gradient.dim()))
+        if in_float32:
+            torch._foreach_mul_(in_float32, rounded)
 
     # --- the step
 

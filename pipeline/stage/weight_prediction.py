@@ -125,7 +125,7 @@ class TrialStep:
         self._may_overflow = may_overflow
 
     @torch.no_grad()
-    def predict(self, learning_rate: float, *, to_mean: float, clip_factor: float) -> None:
+    def predict(self, learning_rate: float, *, to_mean: float, clip_factor: float | Tensor) -> None:
         """Make forwards use the predicted weights, or the newest weights if the trial is not finite.
 
         Args:

@@ -183,7 +183,8 @@ class SteppedJob:
     @property
     def grad_norm(self) -> float | None:
         """The gradient's norm in the last step, before clipping, if it was computed."""
-        return self._worker.stage.updater.grad_norm if self.is_started else None
+        norm = self._worker.stage.updater.grad_norm if self.is_started else None
+        return None if norm is None else float(norm)
 
     @property
     def steps(self) -> int:

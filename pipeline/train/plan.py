@@ -718,6 +718,7 @@ def _pipeline_spec(
         paced=elastic and sync.bounds_staleness,
         norm=norm,
         lagged_norm=norm and settings.lags_norm(workers),
+        scales_loss=settings.amp == "fp16",
         ties=links_of(ties),
         waits_for_transfers=settings.waits_for_transfers,
     )

@@ -124,7 +124,7 @@ def layout_of(tensor: Tensor) -> Layout:
 
 def bytes_of(tensor: Tensor) -> Tensor:
     """View a dense tensor's memory as (nbytes,) uint8, in storage order."""
-    return torch.as_strided(tensor.detach(), (tensor.numel(),), (1,)).view(torch.uint8)
+    return tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)  # no gradient flows through integers
 
 
 def dense(tensor: Tensor) -> Tensor:

@@ -19,6 +19,7 @@ import math
 import struct
 import time
 from collections import deque
+from datetime import timedelta
 from math import inf
 from typing import Any, override
 
@@ -169,6 +170,7 @@ class TorchTransport(BaseTransport):
         self._group: Any = group
         self._who = who
         self._timeout_s = timeout_s
+        self._timeout = timedelta(seconds=timeout_s)
         self._outboxes: dict[tuple[int, str], _DistOutbox] = {}
         self._inboxes: dict[tuple[int, str], _DistInbox] = {}
         self._to_post: list[_DistInbox] = []
@@ -262,7 +264,7 @@ class TorchTransport(BaseTransport):
 
     def _wait_sent(self, work: Any, outbox: _DistOutbox, number: int) -> None:
         try:
-            self._wait(work)
+            self._wait(work, is_done=number <= outbox.taken)
         except RuntimeError as error:
             raise PeerLost(
                 f"{self._who} waited {self._timeout_s:g} s for {self._who.name(outbox.peer)} to receive "
@@ -383,7 +385,7 @@ class TorchTransport(BaseTransport):
     def _await(self, work: Any, inbox: _DistInbox, microbatch: int) -> None:
         start = time.monotonic()
         try:
-            self._wait(work)
+            self._wait(work, is_done=work is inbox.header and inbox.envelope.arrived)
         except RuntimeError as error:
             # capped at the timeout: on a busy machine this thread may notice the timeout a little late
             waited_s = min(time.monotonic() - start, self._timeout_s)
@@ -391,7 +393,11 @@ class TorchTransport(BaseTransport):
             late = waited_s >= self._timeout_s
             raise self._who.lost(inbox.peer, inbox.channel, microbatch, waited_s, why, late=late) from error
 
-    def _wait(self, work: Any) -> None:
+    def _wait(self, work: Any, *, is_done: bool) -> None:
+        """Wait for a work. One whose message is known to have arrived needs no deadline that moves."""
+        if is_done:
+            work.wait(self._timeout)
+            return
         with GlooWait(self._group, self._timeout_s, of_collectives=False) as timeout:
             work.wait(timeout)
 

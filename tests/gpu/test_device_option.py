@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from pipeline.cluster.nccl_check import round_trip
+from pipeline.core.launch_costs import MIN_QUEUED_FORWARDS
 from pipeline.datasets.base import Labels, Split, Splits
 from pipeline.datasets.images import Images, TensorImages
 from pipeline.datasets.recordio.augment import Augmentation
@@ -14,7 +15,6 @@ from pipeline.datasets.transforms import Chain, Normalise, PadAndCrop
 from pipeline.loading.loader import MicrobatchFeed
 from pipeline.loading.loader_tuning import DECODING_WORKERS_PER_STAGE
 from pipeline.loading.sampler import TrainSampler
-from pipeline.stage.run_ahead import MAX_QUEUED_FORWARDS
 from tests import simulated_gpu
 from tests.conftest import thorough
 from tests.helpers.gpu_jobs import difference, problem_of
@@ -169,7 +169,7 @@ def _train_on_a_stalled_gpu(flags):
 def test_the_host_runs_a_bounded_distance_ahead_in_training_and_validation(tmp_path):
     flags = arguments(tmp_path, "resnet", "1x1", "gpu", ("--batch-size", "1", "--max-steps", "8"))
     longest, tf32, benchmark = simulated_gpu.run(_train_on_a_stalled_gpu, flags)
-    assert longest == {"forward": MAX_QUEUED_FORWARDS, "evaluate": MAX_QUEUED_FORWARDS}
+    assert longest == {"forward": MIN_QUEUED_FORWARDS, "evaluate": MIN_QUEUED_FORWARDS}
     assert tf32 and benchmark
 
 

@@ -17,7 +17,6 @@ from pipeline.models.layered import Block, LayeredModel
 from pipeline.stage.blocks import GraphOptions, StageOptions
 from pipeline.stage.build import make_stage
 from pipeline.stage.graphs import memory, passes
-from pipeline.stage.graphs.pair import GraphPair
 from tests import simulated_gpu
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
@@ -53,7 +52,7 @@ def middle_stage(extra, *, graphs, window=3):
 
 
 def train(stage, *, after_update=lambda stage, batch: None, rows=lambda batch: 4, gradients=None, batches=BATCHES):
-    """Run PipeDream's order; return all messages, as they are at the end, and the final state."""
+    """Run PipeDream's order; return all messages, each as late as it may be read, and the final state."""
     random.seed(0)
     np.random.seed(0)
     generator = torch.Generator().manual_seed(1)
@@ -62,6 +61,7 @@ def train(stage, *, after_update=lambda stage, batch: None, rows=lambda batch: 4
 
     def backward():
         batch, outputs = in_flight.popleft()
+        messages.extend(output.clone() for output in outputs)  # the next stage has them before it sends a gradient
         upstream = tuple(torch.randn(output.shape, generator=generator).to(GPU) for output in outputs)
         messages.extend(stage.backward(batch, upstream if gradients is None else gradients(batch, upstream)))
         stage.update(0.1)
@@ -70,7 +70,6 @@ def train(stage, *, after_update=lambda stage, batch: None, rows=lambda batch: 4
 
     for batch in range(batches):
         outputs = stage.forward(batch, (torch.randn(rows(batch), WIDTH, generator=generator).to(GPU),))
-        messages.extend(outputs)
         in_flight.append((batch, outputs))
         if len(in_flight) == stage.chunks[0].window:
             backward()
@@ -227,16 +226,17 @@ def test_graphs_follow_changes_of_shapes_and_of_the_model():
 
 
 def try_planted_faults():
-    replay_forward = GraphPair.replay_forward
+    backward = passes.GraphedPasses.backward
 
-    def without_clones(pair, given, seed_of):
-        _, sums = replay_forward(pair, given, seed_of)
-        return pair.outputs, sums
+    def without_clones(self, microbatch, gradients, chunk):
+        replay = self._replays.get((chunk, microbatch))
+        cloned = backward(self, microbatch, gradients, chunk)
+        return cloned if replay is None else tuple(replay.pair.gradients.of_inputs)
 
     hidden_count = itertools.count(1)
     found = {"a hidden counter": compared(lambda: lambda layer, hidden: hidden * next(hidden_count))[1:]}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(GraphPair, "replay_forward", without_clones)
+        patch.setattr(passes.GraphedPasses, "backward", without_clones)
         found["an overwritten message"] = compared(lambda: plain)[0]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(passes.GraphedPasses, "expect_changes", lambda self: None)

@@ -108,6 +108,7 @@ def run_stage(job: Job, position: int, transport: Any) -> tuple[Executor, dict[s
         accumulate=job.accumulate,
         norm=job.options.max_norm is not None or job.options.amp is torch.float16,
         lagged_norm=job.lagged_norm,
+        scales_loss=job.options.amp is torch.float16,
         ties=links_of(ties),
         ordered=job.ordered,
         replicas=1 if job.reducer is None else 2,

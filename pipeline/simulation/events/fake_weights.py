@@ -160,6 +160,9 @@ class FakeWeights:
     def unscale_and_clip(self, squared: float) -> bool:
         return True
 
+    def clip_on_device(self, squared: Tensor) -> None:
+        return None
+
     def adapt_loss_scale(self, finite: bool, *, used: float) -> None:
         return None
 

@@ -50,6 +50,7 @@ class VirtualJob:
     delay_s: float = 0.0  # the maximum latency of a message
     norm: bool = False
     lagged_norm: bool = False
+    scales_loss: bool = False
     replica_transport: str = "tcp"
     min_slice_bytes: int = MIN_SLICE_BYTES
     seed: int = 0
@@ -92,5 +93,6 @@ class VirtualJob:
             flushes_each_batch=self.flushes_each_batch,
             norm=self.norm,
             lagged_norm=self.lagged_norm,
+            scales_loss=self.scales_loss,
             **more,
         )

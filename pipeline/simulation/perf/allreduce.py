@@ -122,11 +122,20 @@ class TimedReducer:
 
     Args:
         computed: returns when the worker's last computation ended.
+        overlaps: whether buckets leave during the backward, as they do unless it is a CUDA graph.
     """
 
     bytes_sent = 0
 
-    def __init__(self, sums: Sequence[TimedAllReduce], now: Callable[[], float], computed: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        sums: Sequence[TimedAllReduce],
+        now: Callable[[], float],
+        computed: Callable[[], float],
+        *,
+        overlaps: bool = True,
+    ) -> None:
+        self._overlaps = overlaps
         self._computed = computed
         self._sums = sums
         self._now = now
@@ -140,6 +149,10 @@ class TimedReducer:
 
     def open(self) -> None:
         self._is_open = True
+        if self._overlaps:
+            self._begin()
+
+    def _begin(self) -> None:
         for all_reduce in reversed(self._sums):
             all_reduce.begun(self._update)
 
@@ -148,6 +161,8 @@ class TimedReducer:
             return
         self._is_open = False
         started = self._now()
+        if not self._overlaps:
+            self._begin()
         for all_reduce in reversed(self._sums):
             all_reduce.ended(self._update, self._computed())
         for all_reduce in self._sums:
@@ -204,7 +219,10 @@ class AllReduceWorker(TimedWorker):
             step_schedule=run.segments.step_schedule, pipelines=1, global_batches_per_epoch=plan.batches_per_epoch
         )
         self.reducer = TimedReducer(
-            [run.sums[section] for section in self.sections], run.engine.time, lambda: self.last
+            [run.sums[section] for section in self.sections],
+            run.engine.time,
+            lambda: self.last,
+            overlaps=not job.graphs,
         )
         self.mixer = NullMixer()
         self.replicas = AllReduceReplicas(NoReducer() if alone else self.reducer, plan, self.segments)

@@ -3,7 +3,7 @@
     host      F4 XB . B1 F5 XB . . . B2            launching takes time, and a receive waits for the peer's header
     device      [ F4 ][  B1  ][ F5 ]  [  B2  ]     an action ends no sooner than its launch
 
-The host runs at most `MAX_QUEUED_FORWARDS` ahead. While it waits for a result of its device, it launches no receive, so
+The host runs at most `queued_forwards` ahead. While it waits for a result of its device, it launches no receive, so
 its neighbours' transfers stand still. A computation takes longer by the share of SMs that transfers hold meanwhile.
 
 Without a host, sends would be free, and the simulation would hide stalls and blocking rounds that NCCL does not.
@@ -16,7 +16,7 @@ from math import inf
 from typing import NamedTuple
 
 from pipeline.core.actions import Action, Op
-from pipeline.core.launch_costs import MAX_QUEUED_FORWARDS
+from pipeline.core.launch_costs import MIN_QUEUED_FORWARDS, queued_forwards
 from pipeline.placement import Place
 from pipeline.schedules.orders import Program
 from pipeline.schedules.prediction import has_gradients_to_predict
@@ -42,6 +42,7 @@ class GpuHost:
     Args:
         blocking: the operations for whose end the host waits.
         codec_s: the host's time to launch the kernels of all-reduce's codec for one update.
+        microbatch_s, averages_in_background: as for `RunAheadLimit`.
 
     Attributes:
         busy_s: the time spent on launching so far.
@@ -56,6 +57,8 @@ class GpuHost:
         *,
         blocking: Collection[Op],
         codec_s: float = 0.0,
+        microbatch_s: float = 0.0,
+        averages_in_background: bool = False,
     ) -> None:
         assert job.launch_costs is not None
         self._costs = job.launch_costs
@@ -73,6 +76,8 @@ class GpuHost:
         self._queue = deque[tuple[Action | _Transfer | None, float, Action | None]]()
         self._last_exchange: Action | None = None  # the exchange in which the host has waited since its last launch
         self._queued_forwards = 0
+        self._max_queued = queued_forwards(microbatch_s, graphs=job.graphs)
+        self._averages_in_background = averages_in_background
         self._sms = SharedSms(self._engine)
         # Under --nccl-duplex, a receive that overtakes a pass that needs all SMs may hang the job: nothing to predict.
         self._needs_all_sms = job.waits_for_transfers and not job.nccl_duplex
@@ -124,8 +129,10 @@ class GpuHost:
 
     def _launch(self, action: Action) -> None:
         if action.op is Op.FORWARD:
-            self._wait_until(lambda: self._queued_forwards < MAX_QUEUED_FORWARDS)
+            self._wait_until(lambda: self._queued_forwards < self._max_queued)
             self._queued_forwards += 1
+        elif action.op is Op.UPDATE and self._averages_in_background:
+            self._wait_until(lambda: self._queued_forwards <= MIN_QUEUED_FORWARDS)
         elif action.op.traits.receives:
             source = self._spec.partner(action, self._place.stage)
             if source is not None:
@@ -154,6 +161,8 @@ class GpuHost:
         share = LAUNCH_SHARES.get(action.op)
         if share is None:
             return 0.0
+        if self._job.graphs:
+            return self._costs.replay_s
         if self._job.recompute and action.op.traits.makes_input_gradients:
             share += LAUNCH_SHARES[Op.FORWARD]
         return self._costs.pass_s + share * self._job.launch_s[action.stage_on(self._place.stage)]

@@ -68,6 +68,7 @@ class TimedJob(VirtualJob):
         launch_costs: given if the workers are GPUs that send over NCCL, and so run the ordered program.
         nccl_duplex: whether each direction between two such GPUs has its own communicator.
         launch_s: for each model stage, the host's time to launch the kernels of a micro-batch.
+        graphs: whether those GPUs replay CUDA graphs. They then take `copy_byte_s` to copy each byte of a message.
         gpu_peak_bytes: each rank's peak GPU memory, if any; corrections beyond a share of it are uploaded at an update.
         shares_counts: whether a static all-reduce of the loss normalisers begins every update.
         recompute: whether a backward reruns its forward.
@@ -103,6 +104,8 @@ class TimedJob(VirtualJob):
     waits_for_transfers: bool = False
     launch_costs: LaunchCosts | None = None
     nccl_duplex: bool = False
+    graphs: bool = False
+    copy_byte_s: float = 0.0
     launch_s: tuple[float, ...] = ()
     gpu_peak_bytes: tuple[int, ...] = ()
     shares_counts: bool = False

@@ -9,7 +9,7 @@ core 1   0.9  1.0  1.2  0.9  1.0        1.1  1.0  1.2  1.2  1.0
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache, partial
-from itertools import count, cycle, islice, repeat
+from itertools import count, cycle, islice, pairwise, repeat
 from math import exp
 from operator import add
 from statistics import NormalDist, fmean
@@ -256,6 +256,8 @@ class TimedWorker(VirtualWorker):
         super()._make_executor(spec)
         self.executor.handlers = self._timed(self.executor.handlers)
         if self.job.launch_costs is not None:
+            seconds = self._seconds()
+            own_stages = spec.stages_of(self.place.stage).values()
             self.host = GpuHost(
                 self.job,
                 self.place,
@@ -263,6 +265,8 @@ class TimedWorker(VirtualWorker):
                 self.machine,
                 blocking=self._blocking_ops(),
                 codec_s=self._codec_launch_s(),
+                microbatch_s=sum(next(seconds[op][stage]) for op in (Op.FORWARD, Op.BACKWARD) for stage in own_stages),
+                averages_in_background=not self.job.fixed and self.sync.timing == "background",
             )
             cast(TimedExecutor, self.executor).host = self.host
 
@@ -272,7 +276,10 @@ class TimedWorker(VirtualWorker):
 
     def _blocking_ops(self) -> set[Op]:
         """Return the operations in which a GPU's host reads a result of its device."""
-        blocking = {Op.NORM, Op.SEND_NORM}
+        spec = self.job.shape(self.place.pipeline)
+        blocking = set()
+        if spec.scales_loss or (spec.workers > 1 and not spec.defers_norm):
+            blocking |= {Op.NORM, Op.SEND_NORM}
         if self.job.fixed:  # only the device waits for NCCL's all-reduce
             return blocking
         blocking.add(Op.REDUCE)
@@ -375,6 +382,11 @@ class TimedWorker(VirtualWorker):
             for again in (*self.spec.stages_of(worker).values(), *twice):
                 for op in (Op.BACKWARD, Op.BACKWARD_INPUTS):
                     of_op[op][again] = map(add, _durations(stages[again], Op.FORWARD), of_op[op][again])
+        if job.graphs:  # a forward copies its input, and a backward the gradients that it takes and gives
+            boundaries = [0, *job.activation_bytes[: len(stages) - 1], 0]
+            for stage, (entering, leaving) in enumerate(pairwise(boundaries)):
+                for op, nbytes in ((Op.FORWARD, entering), (Op.BACKWARD, entering + leaving)):
+                    of_op[op][stage] = map(add, of_op[op][stage], repeat(nbytes * job.copy_byte_s))
         if job.batch_shares:
             share = job.batch_shares[self.place.pipeline] * self.run.job.microbatches / job.microbatches
             of_op = {

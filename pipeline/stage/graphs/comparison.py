@@ -1,7 +1,7 @@
 """Decide on the device whether a replay's results are those of an eager pass, within the noise of real kernels."""
 
 from collections.abc import Iterable, Sequence
-from math import inf
+from math import inf, sqrt
 from typing import NamedTuple
 
 import torch
@@ -53,13 +53,14 @@ def _sizes(actual: Tensor, expected: Tensor) -> Tensor:
         actual, expected = torch.view_as_real(actual), torch.view_as_real(expected)
     reference = expected.float().nan_to_num(0.0, 0.0, 0.0).clamp_(-1e15, 1e15)  # their squares stay finite
     error = actual.float().nan_to_num(0.0, 0.0, 0.0).clamp_(-1e15, 1e15).sub_(reference)
-    return torch.stack([torch.linalg.vector_norm(error), torch.linalg.vector_norm(reference)]) / actual.numel() ** 0.5
+    return torch.stack([torch.linalg.vector_norm(error), torch.linalg.vector_norm(reference)]) / sqrt(actual.numel())
 
 
 def precision_floor(dtypes: Iterable[torch.dtype | None]) -> float:
     """Return the relative difference that rounding may cause in a model that computes in these dtypes."""
     epsilons = [torch.finfo(dtype).eps for dtype in dtypes if dtype is not None and dtype.is_floating_point]
-    if "tf32" in (torch.backends.cuda.matmul.fp32_precision, torch.backends.cudnn.conv.fp32_precision):
+    convolutions = torch.backends.cudnn.conv  # type: ignore[attr-defined]
+    if "tf32" in (torch.backends.cuda.matmul.fp32_precision, convolutions.fp32_precision):
         epsilons.append(TF32_EPSILON)
     return max(FLOAT32_FLOOR, 2 * max(epsilons, default=0.0))
 

@@ -1,10 +1,11 @@
 """The two CUDA graphs that serve one micro-batch in flight, and the tensors that they read and write.
 
-    inputs ─copy─► given ─► forward graph ─► outputs ─clone─► to the next stage
+    inputs ─copy─► given ─► forward graph ─► outputs ─► to the next stage
                                │ activations, in the lane's memory pool
     to the previous stage ◄─clone─ input_gradients ◄─ backward graph ◄─ upstream ◄─copy─ gradients
 
-Results are cloned, because a send or a sum keeps its tensor, which the next replay would overwrite.
+A send or a sum keeps its tensor, which a later replay would overwrite, so results are cloned. Outputs need not be:
+their lane's next forward follows their gradient, which shows that the next stage has received them.
 """
 
 from collections.abc import Callable, Sequence
@@ -87,7 +88,9 @@ class GraphPair:
         self.seeds.before_replay(seed_of)
         self.forward.replay()
         sums = {name: value.clone() for name, value in self.sums.items()}
-        return tuple(output.clone() for output in self.outputs), sums
+        if self.backward is None:  # the GPU will wait for no gradient
+            return tuple(output.clone() for output in self.outputs), sums
+        return tuple(output.detach() for output in self.outputs), sums
 
     def starts_from(self, gradients: Tensors) -> bool:
         """Return whether the backward graph starts from just the outputs that have a gradient among these."""

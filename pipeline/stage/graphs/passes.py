@@ -153,7 +153,8 @@ class GraphedPasses(EagerPasses):
 
     @override
     def abandon(self, microbatch: int, chunk: int) -> None:
-        self._replays.pop((chunk, microbatch), None)
+        if self._replays.pop((chunk, microbatch), None) is not None:
+            self._is_outdated = True  # its lane's outputs may still be on their way
         super().abandon(microbatch, chunk)
 
     def _loss_gradient(self) -> torch.Tensor:

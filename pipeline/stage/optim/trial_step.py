@@ -24,7 +24,9 @@ from pipeline.stage.optim.rounding import DROPPED_BITS
 ELEMENTWISE = ("SGD", "Adam", "AdamW", "Adamax", "NAdam", "RAdam", "RMSprop", "Adagrad", "Adadelta")
 OBSERVERS = ("pipeline.", "torch.profiler.")  # packages whose step hooks change no gradient, weight or state
 MIN_BUCKETS = 4  # a bucket's copied gradients and up to three moments then take no more memory than the weights
-MIN_BUCKET_SIZE = 64 * BLOCK  # in elements; smaller buckets would cost calls, and save little memory
+# In elements. Smaller buckets would cost calls, and save little memory: at most 32 MiB on a GPU, for AdamW.
+MIN_BUCKET_SIZE = 64 * BLOCK
+MIN_GPU_BUCKET_SIZE = 1 << 21
 
 
 class TrialParameter(NamedTuple):
@@ -88,7 +90,8 @@ def trial_step(optimizer: Optimizer, parameters: Sequence[TrialParameter], facto
     twin = object.__new__(type(optimizer))
     vars(twin).update(vars(optimizer))
     elements = sum(parameter.weight.numel() for parameter in parameters)
-    size = max(MIN_BUCKET_SIZE, elements // MIN_BUCKETS // BLOCK * BLOCK)
+    min_size = MIN_BUCKET_SIZE if parameters[0].weight.is_cpu else MIN_GPU_BUCKET_SIZE
+    size = max(min_size, elements // MIN_BUCKETS // BLOCK * BLOCK)
     size = min(size, SLICES_PER_BUCKET * slice_size(parameters[0].weight))
     slices = (part for parameter in parameters for part in _slices(optimizer, parameter, size))
     for bucket in _buckets(slices, size):

@@ -13,6 +13,7 @@ from pipeline.planning.balance import LayoutCosts
 from pipeline.planning.device_types import costs_by_rank
 from pipeline.planning.links import CPU, is_of_gpus, message_time
 from pipeline.planning.problem import MIN_GAIN, SHORTEST_S, DeviceKind, Problem, Strategy
+from pipeline.schedules.orders import schedule_of
 from pipeline.settings import Settings
 from pipeline.sync import make_synchroniser
 from pipeline.sync.config import SPARSELOCO_DENSITY
@@ -64,6 +65,7 @@ def strategy_of(settings: Settings) -> Strategy:
         zero_staleness=settings.staleness == 0,
         compresses_activations=settings.activation_compression is not None,
         has_outer_optimiser=settings.outer != "none",
+        graphs=uses_graphs(settings),
     )
     if registered is None or not registered.streams:
         return strategy
@@ -71,6 +73,20 @@ def strategy_of(settings: Settings) -> Strategy:
     overlap = settings.overlap_steps or 0
     fragments = settings.fragments or 1
     return replace(strategy, compressed=False, overlap=overlap, fragments=fragments, gathered=streamed)
+
+
+def graphs_obstacle(settings: Settings) -> str:
+    """Return why a run's options rule out CUDA graphs; "" if they do not."""
+    if schedule_of(settings.pipeline).splits_backward:
+        return f"--pipeline {settings.pipeline} splits each backward pass in Python"
+    if settings.recompute:
+        return "--recompute repeats forward passes from Python"
+    return ""
+
+
+def uses_graphs(settings: Settings) -> bool:
+    """Return whether GPUs replay CUDA graphs under these options; `choices/graphs.py` resolves "auto"."""
+    return settings.cuda_graphs == "on" and not graphs_obstacle(settings)
 
 
 def shares_counts(settings: Settings) -> bool:

@@ -106,7 +106,7 @@ def _candidates(settings: Settings, memory: MemoryModel) -> list[str]:
         if isinstance(model, CutModel) and model.recipe.plan.outer_changes:  # a worker would apply them twice
             return []
     names = ["1f1b-v"]
-    if not settings.compile and _may_split(model):
+    if not settings.compile and settings.cuda_graphs != "on" and _may_split(model):
         names.append("zb-v")
     return names
 

@@ -18,6 +18,7 @@ from pipeline.planning.problem import SHORTEST_S
 from pipeline.settings import Settings
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.train.checks.precision import AMP_SPELLINGS, compute_dtype, lacks_bfloat16
+from pipeline.train.choices.graphs import why_not_possible, why_unknown
 from pipeline.train.choices.layout_costs import layout_costs
 from pipeline.train.choices.overlap import decide_extrapolation, with_overlap
 from pipeline.train.choices.partitioning import balance, costs_of_ranks, measured_profile
@@ -95,9 +96,18 @@ def _gains_of_run(plan: RunPlan, memory: MemoryModel, profile: ProfileCache) -> 
         by_rank=costs_of_ranks(settings, measured, world, profile),
         mixed=_mixed_precision(settings, memory) if _repays_measuring(plan, world) else None,
         fits=fits,
+        may_capture=_may_advise_graphs(plan, memory),
         has_post_hook=memory.optimizer_has_post_hook(settings),
         optimizer=None if memory.task.optimizer is None else memory.task.optimizer.optimizer,
     )
+
+
+def _may_advise_graphs(plan: RunPlan, memory: MemoryModel) -> bool:
+    """Return whether a run that has not been told about CUDA graphs could use them."""
+    settings = plan.settings
+    if settings.is_chosen("cuda_graphs") or why_not_possible(settings, memory) or why_unknown(settings, memory.task):
+        return False
+    return memory.is_ample(settings) or (memory.load(settings, plan.counts, graphs=True) or 1.0) <= MAX_LOAD
 
 
 def _blocking_gain_of_run(plan: RunPlan, memory: MemoryModel, profile: ProfileCache) -> float:
@@ -163,6 +173,7 @@ def predicted_gains(
     by_rank: Sequence[DeviceCosts],
     mixed: tuple[str, float] | None = None,
     fits: Callable[[Settings], bool] = lambda candidate: True,
+    may_capture: bool = False,
     has_post_hook: bool = False,
     optimizer: Optimizer | None = None,
 ) -> Gains:
@@ -172,6 +183,7 @@ def predicted_gains(
         counts, best_counts: the run's partition, and the balanced partition.
         mixed: the option for mixed precision, and how many times as fast it multiplies matrices.
         fits: whether the run's memory suffices under other settings.
+        may_capture: whether the run could replay CUDA graphs.
         has_post_hook, optimizer: as for `decide_extrapolation`.
     """
 
@@ -191,6 +203,8 @@ def predicted_gains(
         deeper = replace(settings, extra_in_flight=len(counts) - 1)
         if fits(deeper):
             seconds[f"--extra-in-flight {deeper.extra_in_flight}"] = batch_s(deeper, counts)
+    if may_capture:
+        seconds["--cuda-graphs on"] = batch_s(replace(settings, cuda_graphs="on"), counts)
     if mixed is not None:
         option, speed = mixed
         in_half = {device: _in_half_precision(device, min(speed, MAX_MIXED_SPEED)) for device in set(by_rank)}

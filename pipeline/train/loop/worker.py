@@ -41,7 +41,6 @@ from pipeline.loading.sampler import TrainSampler, ValidationSampler
 from pipeline.loading.sent_targets import SentTargets, StageFeeds, Updates
 from pipeline.loading.stream_processes import feed_options
 from pipeline.loading.user_sampler import SamplerOrder
-from pipeline.models.labels import LateChecks
 from pipeline.models.min_batch_size import has_batch_norm
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.elastic import ElasticReplicas
@@ -71,6 +70,7 @@ from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.registry import ALLREDUCE, SERVED
 from pipeline.train.checks.precision import check_16_bit_updates
 from pipeline.train.checks.sections import check_sections
+from pipeline.train.choices.layout_costs import uses_graphs
 from pipeline.train.emulated import emulated_device
 from pipeline.train.evaluation.evaluator import Evaluator
 from pipeline.train.evaluation.validation import (
@@ -498,7 +498,7 @@ class Worker(ABC):
         spec = self.plan.spec
         sizes = self.plan.batch.sizes
         graphs = None
-        if settings.cuda_graphs == "on" and self.world.device.type == "cuda":
+        if uses_graphs(settings) and self.world.device.type == "cuda":
             graphs = GraphOptions(microbatches=self.plan.microbatches, waiter=device_waiter(self.world))
         options = StageOptions(
             seed=settings.seed,
@@ -579,7 +579,7 @@ class Worker(ABC):
             observers=self._make_observers(),
             after_update=self._updated,
             look_ahead=look_ahead_for(world.num_stages),
-            late_checks=LateChecks(lambda event: device_waiter(world).wait_event(event, "the check of labels")),
+            waiter=device_waiter(world),
             timeout_s=world.timeout_s,
         )
 
@@ -605,10 +605,16 @@ class Worker(ABC):
         )
         run_ahead = None
         pace = None
-        if world.device.type == "cuda":
-            run_ahead = RunAheadLimit(torch.cuda.current_stream(world.device).record_event, waiter)
+        if self.cuda_timer is not None:
             if self._round_count() is not None:
                 pace = update_pace(world.device, waiter)
+            run_ahead = RunAheadLimit(
+                torch.cuda.current_stream(world.device).record_event,
+                waiter,
+                microbatch_s=self.cuda_timer.microbatch_s,
+                graphs=self.stage.options.graphs is not None,
+                averages_in_background=pace is not None,
+            )
         observers = [run_ahead, self.timer, self._straggler, device, pace, self._gpu_progress]
         return [observer for observer in observers if observer is not None]
 

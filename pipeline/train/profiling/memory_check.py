@@ -32,6 +32,7 @@ from pipeline.settings import Settings
 from pipeline.stage.memory_estimate import WorkerMemory
 from pipeline.stage.optim.memory import OptimizerMemory
 from pipeline.stage.rng import GENERATOR_LOCK
+from pipeline.train.choices.layout_costs import uses_graphs
 from pipeline.train.plan import RunPlan
 from pipeline.train.profiling.memory_model import GENEROUS, MemoryModel, Sizes, device_memory
 from pipeline.train.profiling.profile_cache import ProfileCache
@@ -63,7 +64,7 @@ def known_memory(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache) -
         estimates = _estimate(plan, settings, memory, _weights(memory, settings), GENEROUS)
         known = [KnownMemory(worker.weights, None) for worker in estimates]
     else:
-        estimates = _estimate(plan, settings, memory, sizes)
+        estimates = _estimate(plan, settings, memory, sizes, graphs=uses_graphs(settings))
         known = [KnownMemory(worker.weights, worker.total) for worker in estimates]
     if plan.unequal:
         return known
@@ -92,7 +93,11 @@ def log_memory_estimate(plan: RunPlan, memory: MemoryModel, *, profile: ProfileC
     estimates = _estimate(plan, plan.settings, memory, sizes)
     snapshots = snapshot_bytes(plan, memory, estimates)
     places = world.places if plan.unequal else ()
-    table = memory_table(estimates, snapshots, places)
+    shown = estimates
+    if uses_graphs(settings):  # only the eager estimate can refuse a run
+        shown = _estimate(plan, settings, memory, sizes, graphs=True)
+        basis += ", with CUDA graphs"
+    table = memory_table(shown, snapshots, places)
     logger.info(f"memory per stage, above that of an idle process, {basis}:\n{table}")
     if world.device.type == "cpu":
         logger.info(
@@ -137,14 +142,20 @@ def check_memory(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache) -
 
 
 def _estimate(
-    plan: RunPlan, settings: Settings, memory: MemoryModel, sizes: Sizes, optimizer: OptimizerMemory | None = None
+    plan: RunPlan,
+    settings: Settings,
+    memory: MemoryModel,
+    sizes: Sizes,
+    optimizer: OptimizerMemory | None = None,
+    *,
+    graphs: bool = False,
 ) -> list[WorkerMemory]:
     """Return the memory of every rank, or only of one pipeline's workers if all pipelines are equal."""
     if not plan.unequal:
-        return memory.estimate(settings, plan.spec, plan.counts, sizes, optimizer)
+        return memory.estimate(settings, plan.spec, plan.counts, sizes, optimizer, graphs=graphs)
     estimates = []
     for pipeline, counts in enumerate(plan.unequal):
-        estimates += memory.estimate(settings, plan.spec_of(pipeline), counts, sizes, optimizer)
+        estimates += memory.estimate(settings, plan.spec_of(pipeline), counts, sizes, optimizer, graphs=graphs)
     return estimates
 
 

@@ -111,6 +111,7 @@ class MemoryModel:
 
     Attributes:
         devices: each rank's device. All are assumed to be like this rank's, except on the leader after `ask_leader`.
+        is_for_gpus: whether this rank computes on a GPU, or will do so elsewhere.
     """
 
     def __init__(self, task: Task, world: World, *, elsewhere: bool = False) -> None:
@@ -118,7 +119,7 @@ class MemoryModel:
         self.world = world
         local_bytes = inf if elsewhere else device_memory(world.device)
         on_gpu = world.device.type == "cuda"
-        self._is_for_gpus = on_gpu or (elsewhere and _asks_for_gpus(world))
+        self.is_for_gpus = on_gpu or (elsewhere and _asks_for_gpus(world))
         self.devices: list[DeviceMemory] = []
         for rank, place in enumerate(world.places):
             name = str(rank) if on_gpu else place.host  # CPU workers share their host's memory
@@ -208,7 +209,7 @@ class MemoryModel:
             by_shapes = partial(block_sizes, model, batch=samples, autocast=autocast)
             loss = self.task.first_loss(samples, torch.device("cpu"))
             costs = None
-            if self._is_for_gpus:
+            if self.is_for_gpus:
                 with SavingAsOnGpu():  # fails if a block repeats its forward in the backward, outside this context
                     costs = by_shapes(loss=loss) or by_shapes()
             if not costs:
@@ -278,8 +279,13 @@ class MemoryModel:
         counts: Sequence[int],
         sizes: Sizes,
         optimizer: OptimizerMemory | None = None,
+        *,
+        graphs: bool = False,
     ) -> list[WorkerMemory]:
-        """Estimate the memory of each worker of a pipeline; by default with the measured optimiser."""
+        """Estimate the memory of each worker of a pipeline; by default with the measured optimiser.
+
+        It counts CUDA graphs only if asked to, so that they change no other choice.
+        """
         optimizer = optimizer or self.optimizer(settings)
         may_try_step = spec.predicts_weights and self._may_try_step(settings)
         if len(counts) <= 1:  # a model that trains as one block is measured as several
@@ -298,6 +304,7 @@ class MemoryModel:
                 input_bytes=self._input_bytes(settings),
                 recompute=settings.recompute,
                 may_try_step=may_try_step,
+                graphs=graphs,
             )
             for worker in range(spec.workers)
         ]
@@ -350,6 +357,7 @@ class MemoryModel:
         pipeline: int | None = None,
         *,
         sizes: Sizes | None = None,
+        graphs: bool = False,
     ) -> float | None:
         """Return the share of its fullest device that the job needs; None if the model cannot be measured.
 
@@ -357,6 +365,7 @@ class MemoryModel:
             counts: the blocks per stage; by default the partition that needs the least.
             pipeline: the pipeline to consider, with its shares of the devices, if each has a partition of its own.
             sizes: block sizes to use instead of the measured ones.
+            graphs: count CUDA graphs, and an eager pass beside them.
         """
         sizes = sizes or self.sizes(settings)
         spec = self._spec(settings, pipeline)
@@ -364,13 +373,13 @@ class MemoryModel:
             return None
         if not counts:
             counts = counts_of(self.stage_loads(settings, sizes, pipeline))
-        estimates = self.estimate(settings, spec, counts, sizes)
+        estimates = self.estimate(settings, spec, counts, sizes, graphs=graphs)
         needed = Counter[str]()
         available = defaultdict[str, float](float)
         for place, device, share in zip(self.world.places, self.devices, self._shares(), strict=True):
             if pipeline not in (None, place.pipeline):
                 continue
-            needed[device.name] += estimates[place.stage].total
+            needed[device.name] += estimates[place.stage].with_eager_pass
             if pipeline is None:
                 available[device.name] = device.nbytes
             else:

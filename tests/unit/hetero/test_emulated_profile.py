@@ -49,7 +49,7 @@ def test_blocks_have_the_weights_and_ties_of_the_profile_and_its_outputs_at_the_
 
 @pytest.mark.parametrize("schedule", ["pipedream", "1f1b-v"])
 def test_a_run_lasts_as_long_as_its_blocks_and_as_simulated(tmp_path, schedule, monkeypatch):
-    monkeypatch.setattr("pipeline.analysis.simulate.MEASURED_LAUNCH_COSTS", LaunchCosts(0, 0, 0))  # as on a fake clock
+    monkeypatch.setattr("pipeline.analysis.simulate.MEASURED_LAUNCH_COSTS", LaunchCosts(0, 0, 0, 0))  # a fake clock's
     settings = settings_with(tmp_path, pipeline=schedule)
     clock = FakeClock()
     began_s = clock.time_s
