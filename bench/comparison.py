@@ -294,6 +294,8 @@ def card_table() -> Iterator[list[str]]:
     older = on_two_hosts(gpu_profiles.measured_resnet50(), gbit=gbit)
     pcie = on_two_hosts(gpu_profiles.resnet50_on_a100(), gbit=gbit)
     nvlink = on_two_hosts(gpu_profiles.resnet50_on_a100(), gbit=gbit, gpu_bytes_per_s=NVLINK_BYTES_PER_S)
+    twice = gpu_profiles.at_speed(gpu_profiles.resnet50_on_a100(), 2 * gpu_profiles.A100_RESNET50)
+    newer = on_two_hosts(twice, gbit=gbit, gpu_bytes_per_s=NVLINK_BYTES_PER_S)
     larger = "--batch-size 256 --accumulate 5"  # the least under which no gradient is over one update old
     jobs = [
         ("ResNet-50, 289/s, 12 GB/s", RESNET, older, "--hetero 0.1 --in-flight 13 --accumulate 12 --max-steps 50"),
@@ -301,6 +303,9 @@ def card_table() -> Iterator[list[str]]:
         ("ResNet-50, A100, 12 GB/s", RESNET, pcie, larger),
         ("ResNet-50, A100, NVLink", RESNET, nvlink, ""),
         ("ResNet-50, A100, NVLink", RESNET, nvlink, larger),
+        ("ResNet-50, A100, NVLink", RESNET, nvlink, "--cuda-graphs on"),
+        ("ResNet-50, twice an A100, NVLink", RESNET, newer, ""),
+        ("ResNet-50, twice an A100, NVLink", RESNET, newer, "--cuda-graphs on"),
         ("BERT-base, A100, 12 GB/s", BERT, on_two_hosts(gpu_profiles.bert_on_a100(), gbit=gbit), ""),
     ]
     yield ["model, card, link", "flags", "speed", "launches free", f"launches {SLOWER_HOST} times slower", "samples/s"]

@@ -28,6 +28,8 @@ from pipeline.schedules.pipeline_spec import Partner, PipelineSpec, TieLink
 from pipeline.schedules.prediction import records_two_steps
 from pipeline.schedules.program import max_in_flight, peak_versions, receive_buffers, recomputed_stages, updates_of
 
+COMPARED_COPIES = 4  # of a stage's gradients, while a new CUDA graph is compared with eager passes
+
 
 @dataclass(frozen=True, kw_only=True)
 class WorkerMemory:
@@ -170,13 +172,15 @@ def estimate_memory(
     if graphs:
         lanes = max_in_flight(schedule, steady, worker)
         pools, eager_pass = _graph_pools(stages, lanes, spec.microbatches)
+        loans = sum(tie.nbytes for tie in borrowed if not tie.frozen)
+        compared = COMPARED_COPIES * (trained + loans)
         memory = replace(
             memory,
-            versions=memory.versions + (versions > 1) * trained + sum(tie.nbytes for tie in borrowed if not tie.frozen),
+            versions=memory.versions + (versions > 1) * trained + loans,
             optimiser=round(moments * trained) + in_step,
-            gradients=2 * trained,  # the sums, and one backward's own
+            gradients=2 * trained + compared,  # the sums, and one backward's own
             activations=pools,
-            eager_pass=eager_pass,
+            eager_pass=max(0, eager_pass - compared),
         )
     staged = min(trained * footprint.staged, STAGED_SHARE * memory.total)
     return replace(memory, communication=memory.communication + round(staged))

@@ -111,7 +111,17 @@ def test_stages_on_the_gpus_of_two_hosts_have_the_losses_of_the_cpu(tmp_path, cp
 @pytest.mark.integration
 @thorough
 def test_a_killed_pipeline_rejoins_with_the_weights_of_a_live_gpu(tmp_path):
-    flags = ("--preduce", "--epochs", "1000", "--validate-every", "0", "--heartbeat-timeout", "20")
+    flags = (
+        "--preduce",
+        "--epochs",
+        "1000",
+        "--validate-every",
+        "0",
+        "--heartbeat-timeout",
+        "20",
+        "--cuda-graphs",
+        "on",
+    )
     given = arguments(tmp_path, "resnet", "1x2", None, (*flags, "--hetero", "random:probability=1,seconds=0.1"))
     command = [str(wrap_script(tmp_path, ROOT / "train_resnet.py")), *given]
     job = FaultyJob(tmp_path, stages=1, pipelines=2, command=command, restarts=1)
@@ -123,4 +133,4 @@ def test_a_killed_pipeline_rejoins_with_the_weights_of_a_live_gpu(tmp_path):
         (took, *_) = job.wait_for("took", pipeline=1, after=killed, within_s=120)
         job.wait_for_updates(3, after=took.time)
         assert check_state_transfers(job) >= 1
-    assert "Fault" not in job.text() and "no CUDA" not in job.text()
+    assert "Fault" not in job.text() and "no CUDA" not in job.text() and "without CUDA graphs" not in job.text()

@@ -3,6 +3,7 @@
 import importlib
 import json
 import os
+import re
 import sys
 from dataclasses import replace
 from functools import partial
@@ -14,7 +15,8 @@ import torch
 from pipeline.datasets import synthetic
 from pipeline.stage.stage import Stage
 from tests import simulated_gpu
-from tests.conftest import thorough
+from tests.conftest import search, thorough
+from tests.helpers.gpu_jobs import problem_of
 from tests.simulated_gpu.jobs import workers
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
@@ -159,3 +161,13 @@ def test_a_run_that_resumes_with_graphs_continues_an_eager_one(tmp_path):
     found = run("bert", "2x1", runs, tmp_path)
     assert all(replayed for _, replayed, _ in found["second"])
     assert_same_values(found["second"], found["whole"])
+
+
+@search(except_cases=["*preduce"])
+@thorough
+@pytest.mark.parametrize("synchroniser", ["--preduce", "--preduce --no-overlap-sync", "--adpsgd", "--pipeline hetpipe"])
+def test_replicas_that_mix_their_weights_keep_their_graphs(synchroniser, tmp_path):
+    flags = f"--partition 3,2 --pipeline pipedream {synchroniser} --batch-size 2 --cuda-graphs on"
+    job = simulated_gpu.train(tmp_path, "2x2", *flags.split())
+    assert problem_of([job]) is None, job.output
+    assert re.findall(r"(?:without )?CUDA graphs", job.output) == ["CUDA graphs"], job.output

@@ -18,6 +18,7 @@ from pipeline.stage.blocks import GraphOptions, StageOptions
 from pipeline.stage.build import make_stage
 from pipeline.stage.graphs import memory, passes
 from tests import simulated_gpu
+from tests.conftest import thorough
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
 
@@ -39,12 +40,12 @@ class Layer(nn.Module):
         return self.extra(self, self.inner(hidden).tanh() * self.scale)
 
 
-def middle_stage(extra, *, graphs, window=3):
+def middle_stage(extra, *, graphs, window=3, compile=False):
     """Return the second of three stages; it has two layers, of which the last has the `extra`."""
     extras = [plain, plain, extra, plain]
     blocks = tuple(Block(str(n), f"{n}.", partial(Layer, extra)) for n, extra in enumerate(extras))
     model = LayeredModel("layers", blocks, 0, 0, lambda size: (torch.zeros(size, WIDTH),))
-    options = StageOptions(graphs=GraphOptions() if graphs else None)
+    options = StageOptions(graphs=GraphOptions() if graphs else None, compile=compile, compile_backend="aot_eager")
     sgd = partial(torch.optim.SGD, lr=0.1, momentum=0.9)
     return make_stage(
         model, (1, 2, 1), 1, sgd, seed=3, criterion=None, in_flight={1: window}, device=GPU, options=options
@@ -79,10 +80,10 @@ def train(stage, *, after_update=lambda stage, batch: None, rows=lambda batch: 4
     return [tensor.cpu() for tensor in (*messages, *stage.state.model_state().values(), *generators)]
 
 
-def compared(make_extra, *, window=3, **options):
+def compared(make_extra, *, window=3, compile=False, **options):
     """Return whether graphs give the eager results, how many forwards they served, and why the stage gave them up."""
-    expected = train(middle_stage(make_extra(), graphs=False, window=window), **options)
-    stage = middle_stage(make_extra(), graphs=True, window=window)
+    expected = train(middle_stage(make_extra(), graphs=False, window=window, compile=compile), **options)
+    stage = middle_stage(make_extra(), graphs=True, window=window, compile=compile)
     actual = train(stage, **options)
     is_equal = all(torch.equal(one, other) for one, other in zip(actual, expected, strict=True))
     return is_equal, stage.passes.replayed, stage.passes.eager_reason
@@ -179,6 +180,11 @@ def load_buffer(stage, batch):
         stage.state.restore({"model.1.inner.1.running_var": torch.full((WIDTH,), 3.0)})
 
 
+def rejoin(stage, batch):
+    if batch == 6:
+        stage.state.restore({name: value / 2 for name, value in stage.state.model_state().items() if value.dim()})
+
+
 def freeze(stage, batch):
     if batch == 6:
         stage.modules[0][1].inner[1].eval()
@@ -204,6 +210,7 @@ def try_changes():
         "a number, always": unchanged(after_update=partial(set_scale, range(30)), batches=30),
         "an address": unchanged(after_update=move_buffer),
         "a loaded buffer": unchanged(after_update=load_buffer),
+        "loaded weights": unchanged(after_update=rejoin, window=1),
         "the mode": unchanged(after_update=freeze),
         "an unused output": compared(two_outputs, gradients=partial(without_second, range(BATCHES))),
         "a gradient goes": compared(two_outputs, gradients=partial(without_second, [8])),
@@ -223,6 +230,15 @@ def test_graphs_follow_changes_of_shapes_and_of_the_model():
         "a gradient goes": passes.CHANGING_GRADIENTS,
         "a gradient comes": passes.CHANGING_GRADIENTS,
     }
+
+
+@thorough
+def test_compiled_blocks_are_replayed_too():
+    assert simulated_gpu.run(partial(compared, compile=True), make_plain) == (True, BATCHES - 3, None)
+
+
+def make_plain():
+    return plain
 
 
 def try_planted_faults():

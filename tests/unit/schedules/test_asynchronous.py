@@ -48,6 +48,16 @@ def test_a_norm_is_received_before_the_backward_of_as_many_updates_later_as_ther
     )
 
 
+def test_between_gpus_a_norm_is_sent_one_update_late_unless_the_loss_is_scaled():
+    def norms(**more):
+        spec = PipelineSpec(stages=2, norm=True, lagged_norm=True, ordered=True, **more)
+        words = render(program(SCHEDULES["pipedream"], spec, 1, range(3))).split()
+        return " ".join(word for word in words if word.startswith(("SN", "RN", "U")))
+
+    assert norms() == "U0 SN0 U1 SN1 RN0 U2 SN2 RN1 RN2"
+    assert norms(scales_loss=True) == "SN0 U0 SN1 U1 RN0 SN2 U2 RN1 RN2"
+
+
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("name", ["pipedream", "2bw"])
 def test_the_lagged_norm_costs_no_time(name, ordered):

@@ -60,6 +60,12 @@ def test_clipping_uses_the_other_stages_squares_from_as_many_updates_before(stag
     assert (trained(replace(job, lagged_norm=False))[1][name] - expected[name]).abs().max() > 1e-4
 
 
+@pytest.mark.parametrize("batches", [1, 2, 9])
+def test_norms_that_are_sent_one_update_late_give_the_same_bits(batches):
+    job = mlp_job(3, "pipedream", options=StageOptions(max_norm=0.1), lagged_norm=True, batches=batches)
+    assert_equal(trained(replace(job, ordered=True))[1], trained(job)[1], tolerance=0)
+
+
 @pytest.mark.parametrize(("schedule", "microbatches"), [("pipedream", 1), ("2bw", 3)])
 def test_a_tied_weight_counts_once_at_its_owner(schedule, microbatches):
     options = StageOptions(max_norm=0.5)
