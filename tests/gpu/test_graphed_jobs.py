@@ -8,12 +8,14 @@ import sys
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
 
 from pipeline.datasets import synthetic
 from pipeline.stage.stage import Stage
+from pipeline.train.choices import graphs
 from tests import simulated_gpu
 from tests.conftest import search, thorough
 from tests.helpers.gpu_jobs import problem_of
@@ -67,6 +69,8 @@ def fine_tune(kind, flags, outputs):
         model = peft.get_peft_model(model, peft.LoraConfig(r=2, lora_dropout=0.1, task_type="CAUSAL_LM"))
     else:
         model = GPT2LMHeadModel(GPT2Config(n_layer=2, n_embd=16, n_head=2, vocab_size=64, n_positions=16))
+    if kind == "hooked":
+        model.lm_head.register_forward_hook(lambda *_: None)
     rows = [{"input_ids": ids, "labels": ids} for ids in torch.randint(64, (SAMPLES, 16))]
     if kind != "loop":
         heturun.fit(model, rows, val=rows[:8], learning_rate=1e-2, argv=[*flags, *outputs])
@@ -171,3 +175,21 @@ def test_replicas_that_mix_their_weights_keep_their_graphs(synchroniser, tmp_pat
     job = simulated_gpu.train(tmp_path, "2x2", *flags.split())
     assert problem_of([job]) is None, job.output
     assert re.findall(r"(?:without )?CUDA graphs", job.output) == ["CUDA graphs"], job.output
+
+
+def automatic_choices(folder):
+    lines = {}
+    for script in ("gpt2", "hooked", "lora", "loop"):
+        with mock.patch.object(graphs.logger, "info") as info:
+            train(script, "1x1", "--cuda-graphs auto", folder / script)
+        lines[script] = "".join(call.args[0] for call in info.call_args_list)
+    return lines
+
+
+@thorough
+def test_under_fit_auto_considers_only_models_whose_python_is_known(tmp_path):
+    (lines,) = simulated_gpu.run_ranks(1, automatic_choices, tmp_path, timeout_s=400)
+    assert lines["gpt2"] in ("", graphs.describe_eager(graphs.NO_GAIN))
+    assert "the model has hooks; --cuda-graphs on" in lines["hooked"]
+    assert "is not a plain class of torch or transformers" in lines["lora"]
+    assert "the program's code runs between the steps" in lines["loop"]

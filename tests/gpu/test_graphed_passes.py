@@ -1,4 +1,4 @@
-"""A stage with CUDA graphs on the simulated GPU: it equals an eager stage, or finds out that it would not."""
+"""A stage with CUDA graphs, mostly on the simulated GPU: it equals an eager stage, or finds out that it would not."""
 
 import itertools
 import random
@@ -17,7 +17,7 @@ from pipeline.models.layered import Block, LayeredModel
 from pipeline.stage.blocks import GraphOptions, StageOptions
 from pipeline.stage.build import make_stage
 from pipeline.stage.graphs import memory, passes
-from tests import simulated_gpu
+from tests import cuda_stand_in, simulated_gpu
 from tests.conftest import thorough
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
@@ -80,10 +80,10 @@ def train(stage, *, after_update=lambda stage, batch: None, rows=lambda batch: 4
     return [tensor.cpu() for tensor in (*messages, *stage.state.model_state().values(), *generators)]
 
 
-def compared(make_extra, *, window=3, compile=False, **options):
+def compared(make_extra, *, window=3, **options):
     """Return whether graphs give the eager results, how many forwards they served, and why the stage gave them up."""
-    expected = train(middle_stage(make_extra(), graphs=False, window=window, compile=compile), **options)
-    stage = middle_stage(make_extra(), graphs=True, window=window, compile=compile)
+    expected = train(middle_stage(make_extra(), graphs=False, window=window), **options)
+    stage = middle_stage(make_extra(), graphs=True, window=window)
     actual = train(stage, **options)
     is_equal = all(torch.equal(one, other) for one, other in zip(actual, expected, strict=True))
     return is_equal, stage.passes.replayed, stage.passes.eager_reason
@@ -232,15 +232,6 @@ def test_graphs_follow_changes_of_shapes_and_of_the_model():
     }
 
 
-@thorough
-def test_compiled_blocks_are_replayed_too():
-    assert simulated_gpu.run(partial(compared, compile=True), make_plain) == (True, BATCHES - 3, None)
-
-
-def make_plain():
-    return plain
-
-
 def try_planted_faults():
     backward = passes.GraphedPasses.backward
 
@@ -303,3 +294,40 @@ def train_with_little_free_memory():
 def test_graphs_are_given_up_unless_an_eager_pass_fits_beside_them():
     is_equal, replayed, reason = simulated_gpu.run(train_with_little_free_memory)
     assert (is_equal, replayed) == (True, 0) and "too little memory" in reason
+
+
+def reads_a_value(layer, hidden):
+    return hidden / hidden.abs().max().item()
+
+
+def keeps_much_memory(layer, hidden):
+    """Keeps 300 MB for its backward. Three of them fit into 1 GB, but no pool fits beside the passes in flight."""
+    return hidden * torch.ones(75 * 10**6, device=hidden.device)[:WIDTH]
+
+
+def try_torchs_own_graphs():
+    found = {}
+    for name, extra in {"plain": plain, "compiled": plain, "read": reads_a_value, "memory": keeps_much_memory}.items():
+        stage = middle_stage(extra, graphs=True, compile=name == "compiled", window=3)
+        launched = []
+
+        def count(stage, batch, launched=launched):
+            counts = cuda_stand_in.counts()
+            launched.append(counts.kernels + counts.library_calls)
+
+        train(stage, after_update=count)
+        found[name] = stage.passes.replayed, stage.passes.eager_reason, launched[-4] - launched[-5]
+        stage.passes.close()
+        torch.cuda.empty_cache()
+    return found, torch.cuda.memory_reserved()
+
+
+@thorough
+def test_torchs_own_graphs_replay_compiled_blocks_and_a_failed_capture_frees_its_memory():
+    hardware = cuda_stand_in.Hardware(memory_bytes=11 * 10**8)
+    ((found, reserved_bytes),) = cuda_stand_in.run_ranks(1, try_torchs_own_graphs, hardware=hardware)
+    assert found["plain"][:2] == found["compiled"][:2] == (BATCHES - 3, None)
+    assert found["read"][0] == 0 and "its capture failed" in found["read"][1]
+    assert "memory" in found["memory"][1]
+    assert found["plain"][2] < found["read"][2] / 3
+    assert reserved_bytes < 2 * 10**8

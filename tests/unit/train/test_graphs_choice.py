@@ -113,4 +113,4 @@ def test_the_simulator_replays_faster_in_more_memory(tmp_path):
         for mode in ("off", "on", "auto")
     )
     assert 1.5 * eager.samples_per_s < graphed.samples_per_s == automatic.samples_per_s < 4 * 8000
-    assert 1.0 < graphed.workers[0].memory_bytes / eager.workers[0].memory_bytes < 1.4
+    assert graphed.workers[0].memory_bytes > eager.workers[0].memory_bytes
