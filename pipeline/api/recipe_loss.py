@@ -153,10 +153,13 @@ class _ScriptLossTest:
     def run(self, task: Task, settings: Settings) -> Any:
         model = task.model
         if isinstance(model, CutModel):
-            found = find_in_cut_model(model.recipe, self._samples, batch_size=settings.nominal_batch_size)
+            size = settings.nominal_batch_size
+            found = find_in_cut_model(model.recipe, self._samples, batch_size=size, is_built_in=self.loss is None)
         else:
             loss = self.loss or partial(_summed_criterion, task.criterion)
-            found = MeanTest(_WholeBlocks(model), loss, ON_CPU).find(self._samples)
+            test = MeanTest(_WholeBlocks(model), loss, ON_CPU)
+            test.is_known = self.loss is None
+            found = test.find(self._samples)
         if found.mean in (Mean.UNTESTED, Mean.RANDOM) and normalises_batches(model):
             found = replace(found, coupling_layer=BATCH_NORM.reason)
         if found.mean.is_mean and found.count is not None and found.count.key != 1:  # only labels can be counted

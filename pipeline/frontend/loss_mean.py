@@ -1,5 +1,8 @@
 """Find out what a loss is a mean of, which decides whether a batch may be split, and how its parts are weighted.
 
+A batch is split only if the loss's operators show that this is right (`loss_structure.py`), and its values agree. For a
+known library's loss, the values suffice. They also give the weighting of a loss whose batches stay whole.
+
 The loss of a few samples is compared with the weighted losses of two parts of them, once for each candidate. The
 comparison is set up so that a wrong candidate shows:
 
@@ -7,17 +10,20 @@ comparison is set up so that a wrong candidate shows:
 - the parts are the samples with the fewest and with the most labels, and are padded if all have equally many;
 - the loss is computed in float32 without TF32 if the model allows it; otherwise the coarser rounding is tolerated.
 
-The comparison runs in the modes of training, without dropout. If no candidate matches there, it is repeated with the
-layers in evaluation mode, which shows whether it is a layer that couples the samples or draws random numbers.
+The comparison runs in the modes of training, without dropout, and every sample gets the same random draws. If no
+candidate matches there, it is repeated with the layers in evaluation mode, which shows whether it is a layer that
+couples the samples or draws random numbers.
 """
 
 import math
+import random
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import asdict, dataclass, replace
 from enum import Enum
 from functools import partial
+from statistics import NormalDist
 from typing import Any, NamedTuple, override
 
 import torch
@@ -26,6 +32,9 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from pipeline.core.log import get_logger
+from pipeline.frontend.loss_structure import SIZES, Structure, Term, structure_of
+from pipeline.frontend.loss_trace import LossTrace, Node
+from pipeline.loading.columns import transformers_model
 from pipeline.loading.counting import LabelCount
 from pipeline.models.global_rng import kept_generators, seeded
 from pipeline.models.labels import IGNORE_INDEX
@@ -58,6 +67,9 @@ _HALF_TYPES = (torch.float16, torch.bfloat16)
 _LAYER_FUNCTIONS = ("linear", "addmm", "embedding", "conv1d", "conv2d", "layer_norm", "rms_norm", "group_norm")
 _RANDOM_PREFIXES = ("rand", "bernoulli", "uniform", "multinomial", "gumbel")
 _INDEXING = ("gather", "scatter", "scatter_", "one_hot", "embedding", "index_select", "take_along_dim", "__getitem__")
+KNOWN_LIBRARIES = ("transformers", "peft", "bitsandbytes", "liger_kernel")
+_CANNOT_EXAMINE = "cannot be examined"
+_IS_RANDOM = "draws random numbers that cannot be fixed for a test"
 _COUPLING_LAYER = "the model's samples affect each other in training"
 
 
@@ -89,11 +101,14 @@ class Finding:
     Attributes:
         count: gives the weights of the parts of a batch; None to weight them by their numbers of samples.
         coupling_layer: the `Coupling.reason`, if the loss is such a mean only in evaluation mode, as with BatchNorm.
+        doubt, is_coupled: as in a `Structure`; `mean` is then only what the values suggest.
     """
 
     mean: Mean
     count: LabelCount | None = None
     coupling_layer: str = ""
+    doubt: str = ""
+    is_coupled: bool = False
 
     @property
     def coupling(self) -> Coupling:
@@ -103,20 +118,23 @@ class Finding:
             return Coupling(of_loss)
         if self.coupling_layer:
             return Coupling(self.coupling_layer)
+        if self.doubt:
+            return Coupling(f"the loss {self.doubt}", is_strict=self.is_coupled)
         if self.mean in (Mean.ROUTER, Mean.EVEN_BATCHES):
             return Coupling(of_loss, is_strict=False)
         return INDEPENDENT
 
     def to_values(self) -> Any:
         """Return the finding as JSON values."""
-        return [self.mean.name, None if self.count is None else asdict(self.count), self.coupling_layer]
+        count = None if self.count is None else asdict(self.count)
+        return [self.mean.name, count, self.coupling_layer, self.doubt, self.is_coupled]
 
     @staticmethod
     def from_values(values: Any) -> Finding:
-        mean, count, coupling_layer = values
+        mean, count, *others = values
         if count is not None:
             count = LabelCount(**count | {"class_weights": tuple(count["class_weights"])})
-        return Finding(Mean[mean], count, coupling_layer)
+        return Finding(Mean[mean], count, *others)
 
 
 class Sampled(NamedTuple):
@@ -161,6 +179,8 @@ class _Compared:
 
     def __init__(self, samples: Sampled, rows: Sequence[int]) -> None:
         first_third = math.ceil(len(rows) / 3)
+        self.samples = samples
+        self.rows = rows
         self.size = len(rows)
         self.sizes = (first_third, self.size - first_third)
         self.whole = samples.part(rows)
@@ -196,6 +216,10 @@ class MeanTest:
     Args:
         labels: counts the labels that the model's own loss would be a mean of.
         is_stock: whether the model and the loss are transformers' own, whose layers treat the samples alike.
+
+    Attributes:
+        is_known: whether the loss is a library's or heturun's own, whose operators need no examination.
+        libraries: the packages whose losses are known.
     """
 
     max_samples = COMPARED_SAMPLES
@@ -213,6 +237,8 @@ class MeanTest:
         is_stock: bool = False,
     ) -> None:
         self.labels = labels
+        self.is_known = is_stock
+        self.libraries: Sequence[str] = KNOWN_LIBRARIES
         self._model = model
         self._loss = loss
         self._conditions = conditions
@@ -225,6 +251,10 @@ class MeanTest:
     def as_input(self, part: Any, whole: Any, weight: float) -> Any:
         """Return what the loss takes for a part of a batch."""
         return part
+
+    def parts_of(self, given: Any) -> tuple[Any, Mapping[str, Tensor]]:
+        """Return the batch in a result of `as_input`, and the tensors that were added, by their kinds of node."""
+        return given, {}
 
     def context(self, setting: Setting) -> AbstractContextManager[object]:
         """Return the context of a trial."""
@@ -259,6 +289,11 @@ class MeanTest:
             found = assumed
             if stated is None and batch is not None:
                 found = self._in_both_modes(batch, {} if has_batch_norm else whole_losses)
+            is_single = batch is not None and batch.size == 1  # it cannot be split
+            if found.mean in (Mean.UNTESTED, Mean.RANDOM) and not (self.is_known or is_single or stated):
+                found = replace(
+                    found, doubt=found.doubt or (_CANNOT_EXAMINE if found.mean is Mean.UNTESTED else _IS_RANDOM)
+                )
         return replace(found, coupling_layer=BATCH_NORM.reason) if has_batch_norm else found
 
     def _is_one_cross_entropy(self, batch: Any) -> bool:
@@ -347,6 +382,51 @@ class MeanTest:
             return Finding(Mean.ROUTER, self.labels)
         if not whole_losses or batch.size == 1:
             return Finding(Mean.UNTESTED, self.labels)
+        structure = self._structure(batch, list(whole_losses))
+        proven = None if structure.term is None else _finding_of(structure.term)
+        if proven is not None and self._closest(batch, [proven], whole_losses):
+            return proven
+        found = self._by_values(batch, whole_losses)
+        if proven is not None and found.mean is Mean.RANDOM:
+            return replace(proven, doubt=_IS_RANDOM)
+        if proven is not None:
+            return replace(found, doubt="has other values in parts than as a whole", is_coupled=True)
+        return replace(found, doubt=structure.doubt, is_coupled=structure.is_coupled)
+
+    def _structure(self, batch: _Compared, settings: Sequence[Setting]) -> Structure:
+        """Return what the operators show in all these settings. A repeated sample keeps the padded length."""
+        if self.is_known:
+            return Structure()
+        rows = [batch.rows[0], batch.rows[-1], batch.rows[0]]
+        structures = []
+        try:
+            parts = [batch.samples.part(rows[:size]) for size in SIZES]
+            for setting in settings:
+                traces = [LossTrace(self.libraries, falsifies=falsifies) for falsifies in (False, True)]
+                few, many = map(partial(self._traced, replace(setting, perturbation=0.0)), parts, traces)
+                structures.append(structure_of((few, many), has_read=any(trace.has_read for trace in traces)))
+        except Exception as error:  # the values may still show how to weight it
+            logger.debug("the operators of the loss cannot be examined: %r", error)
+            return Structure(doubt=_CANNOT_EXAMINE)
+        worst = max(structures, key=lambda structure: (structure.is_coupled, bool(structure.doubt)))
+        if not worst.doubt and len({structure.term for structure in structures} - {None}) > 1:
+            return Structure(doubt="changes its count during training")
+        return worst
+
+    def _traced(self, setting: Setting, part: Any, trace: LossTrace) -> Node:
+        nodes = []
+
+        def traced_loss(model: nn.Module, given: Any) -> Any:
+            batch, supplied = self.parts_of(given)
+            with trace.recording(given, _columns(batch), supplied):
+                result = self._loss(model, given)
+            nodes.append(trace.node_of(result[0] if isinstance(result, tuple) else result))
+            return result
+
+        self._run(self.as_input(part, part, 1.0), setting, self._conditions, traced_loss)
+        return nodes[-1]
+
+    def _by_values(self, batch: _Compared, whole_losses: Mapping[Setting, float]) -> Finding:
         candidates = self._candidates(batch.whole)
         found = self._closest(batch, candidates, whole_losses)
         if found is None:
@@ -464,15 +544,15 @@ class MeanTest:
             return math.nan
         return loss
 
-    def _run(self, batch: Any, setting: Setting, conditions: Conditions) -> float:
+    def _run(self, batch: Any, setting: Setting, conditions: Conditions, loss_function: Loss | None = None) -> float:
         probe = Probe(self._model, conditions.device, {"loss": self._loss})
         probe.in_float32 = setting.in_float32
         probe.change_trained = partial(_perturb, strength=setting.perturbation)
-        self._watch = _Watch(setting)
+        self._watch = _Watch(setting, fixes_draws=loss_function is None and not self.is_known)
 
         def watched_loss(model: nn.Module, batch: Any) -> Any:
             with self._watch, model.register_forward_hook(self._note_router_loss):
-                return self._loss(model, batch)
+                return (loss_function or self._loss)(model, batch)
 
         with self.context(setting), probe.open(), seeded(setting.seed):
             trial = Trial(probe, conditions)
@@ -506,6 +586,18 @@ class MeanTest:
                 self._has_router_loss = True
 
 
+def _finding_of(term: Term | LabelCount) -> Finding:
+    if isinstance(term, LabelCount):
+        return Finding(Mean.CLASS_WEIGHTS if term.class_weights else Mean.LABELS, term)
+    return Finding(Mean.SUM if term is Term.SUM else Mean.SAMPLES)
+
+
+def is_stock_model(model: nn.Module) -> bool:
+    """Whether a model is one of transformers, with no module of the program's own."""
+    libraries = {type(part).__module__.partition(".")[0] for part in model.modules()}
+    return transformers_model(model) is not None and libraries <= {"torch", *KNOWN_LIBRARIES}
+
+
 class _CrossEntropy(NamedTuple):
     """A call of torch's cross-entropy. `mean` is its result, if that is divided by the labels' summed class weights."""
 
@@ -533,6 +625,9 @@ class _CrossEntropy(NamedTuple):
 class _Watch(TorchFunctionMode):
     """Observes how a loss is computed, switches dropout off, and converts the weights of further models as needed.
 
+    Args:
+        fixes_draws: whether all elements of a random tensor get one value, which depends only on the call's number.
+
     Attributes:
         tolerance: the tolerance that the coarsest arithmetic so far needs.
         has_normalised_batch: whether a BatchNorm has used the statistics of its input.
@@ -540,8 +635,9 @@ class _Watch(TorchFunctionMode):
         has_own_generator: whether that happened with a generator which no seed reaches.
     """
 
-    def __init__(self, setting: Setting = Setting()) -> None:
+    def __init__(self, setting: Setting = Setting(), *, fixes_draws: bool = False) -> None:
         super().__init__()
+        self._quantiles = random.Random(0) if fixes_draws else None
         self.tolerance = FLOAT32_TOLERANCE
         self.cross_entropies: list[_CrossEntropy] = []
         self.has_normalised_batch = False
@@ -555,6 +651,12 @@ class _Watch(TorchFunctionMode):
         kwargs = _without_dropout(name, kwargs or {})
         self.has_normalised_batch |= func is F.batch_norm and kwargs.get("training", False)
         self.has_drawn |= name.startswith(_RANDOM_PREFIXES)
+        if self._quantiles is not None and name in _FIXED_DRAWS:
+            result = func(*args, **kwargs)
+            options = {key: value for key, value in kwargs.items() if key in ("mean", "std", "p", "low", "high")}
+            value = _FIXED_DRAWS[name](self._quantiles.uniform(0.05, 0.95), *args, **options)
+            with torch.no_grad():
+                return result.copy_(torch.as_tensor(value, device="cpu" if type(value) is not Tensor else None))
         self.has_own_generator |= kwargs.get("generator") is not None
         padding = self._setting.padding
         is_cross_entropy = func in (F.cross_entropy, F.nll_loss)
@@ -574,6 +676,30 @@ class _Watch(TorchFunctionMode):
             is_reduction = not result.dim() and any(tensor.dim() for tensor in tensors_in(args))
             self.tolerance = max(self.tolerance, HALF_LOSS_TOLERANCE if is_reduction else HALF_ACTIVATION_TOLERANCE)
         return result
+
+
+def _integer_at(quantile: float, *args: Any, low: int = 0, high: int | None = None) -> int:
+    bounds = [argument for argument in args if type(argument) is int]
+    *lows, stop = bounds if high is None else [*bounds, high]
+    start = lows[0] if lows else low
+    return start + int(quantile * (stop - start))
+
+
+def _normal_at(quantile: float, mean: Any = 0.0, std: Any = 1.0, *_: Any) -> Any:
+    return mean + std * NormalDist().inv_cdf(quantile)
+
+
+# A function that draws -> (a quantile, its arguments) -> its value at that quantile.
+_FIXED_DRAWS: Mapping[str, Callable[..., Any]] = {
+    **dict.fromkeys(("rand", "rand_like"), lambda quantile, *_: quantile),
+    **dict.fromkeys(("randn", "randn_like"), lambda quantile, *_: _normal_at(quantile)),
+    **dict.fromkeys(("randint", "randint_like"), _integer_at),
+    "normal": _normal_at,
+    "normal_": lambda quantile, _, *args, **options: _normal_at(quantile, *args, **options),
+    "uniform_": lambda quantile, _, low=0.0, high=1.0: low + quantile * (high - low),
+    "bernoulli": lambda quantile, chances, p=None: quantile < (chances if p is None else p),
+    "bernoulli_": lambda quantile, _, p=0.5: quantile < p,
+}
 
 
 def _columns(batch: Any) -> dict[Any, Tensor]:

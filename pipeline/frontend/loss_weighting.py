@@ -10,13 +10,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, override
 
-from torch import nn
-
 from pipeline.core.host_data import is_host_data
 from pipeline.core.log import get_logger
-from pipeline.frontend.loss_mean import COMPARED_SAMPLES, Finding, Mean, MeanTest, Sampled, Setting
+from pipeline.frontend.loss_mean import COMPARED_SAMPLES, Finding, Mean, MeanTest, Sampled, Setting, is_stock_model
 from pipeline.loading.batch_source import BatchSource
-from pipeline.loading.columns import transformers_model
 from pipeline.loading.counting import LabelCount
 from pipeline.loading.pairs import same_values
 from pipeline.loading.user_batches import UserData
@@ -36,7 +33,6 @@ logger = get_logger(__name__, rank_zero_only=True)
 
 READ_SAMPLES = 32
 LARGE_LOGITS = 1 << 28  # bytes; if the example's logits need more, trials compute them in chunks where they can
-_LIBRARIES = ("torch", "transformers", "peft", "bitsandbytes")
 
 
 @dataclass(frozen=True)
@@ -88,7 +84,9 @@ def with_finding(
     criterion.uneven = uneven
     if found.mean is Mean.SUM:
         criterion.summed = _summed(task, settings, pipeline=pipeline, pipelines=pipelines)
-    if found.mean in (Mean.UNTESTED, Mean.RANDOM):
+    if found.doubt:
+        pass  # the line about the micro-batches gives it
+    elif found.mean in (Mean.UNTESTED, Mean.RANDOM):
         items = "labels" if task.has_count or (found.count and found.mean is Mean.UNTESTED) else "samples"
         logger.info(f"the loss is {found.mean.value}; micro-batches are weighted by their {items}")
     elif found.mean is Mean.SUM or (logs and found.mean.is_mean and found.mean is not Mean.COUNTED):
@@ -111,7 +109,8 @@ def _summed(task: Task, settings: Settings, *, pipeline: int, pipelines: int) ->
 def log_replicas_as_in_ddp(found: Finding, *, pipelines: int) -> None:
     """Say so if several pipelines do not compute what one would on their global batch."""
     reason = found.coupling.reason or (f"the loss is {found.mean.value}" if found.mean is Mean.SUM else "")
-    if reason and pipelines > 1:
+    is_weighted = found.doubt and found.mean.is_mean and not found.is_coupled and not found.coupling_layer
+    if reason and pipelines > 1 and not is_weighted:
         logger.info(f"{reason}; as under DDP, each pipeline sees only its own batch, and their results are averaged")
 
 
@@ -122,9 +121,11 @@ def find_in_cut_model(
     batch_size: int,
     labels: LabelCount | None = None,
     stated: Mean | None = None,
+    is_built_in: bool = False,
 ) -> Finding:
     """Test the loss of a model that is cut, but whose stages are not built yet; a relaunch reuses the finding."""
     test = _CutModelTest(recipe, labels)
+    test.is_known |= is_built_in
     test.max_samples = max(2, min(COMPARED_SAMPLES, batch_size))
 
     def find() -> Finding:
@@ -146,7 +147,7 @@ def find_in_cut_model(
 class _CutModelTest(MeanTest):
     def __init__(self, recipe: Recipe, labels: LabelCount | None) -> None:
         model = recipe.template
-        is_stock = recipe.loss is default_loss and _is_stock(model)
+        is_stock = recipe.loss is default_loss and is_stock_model(model)
         super().__init__(
             model, recipe.loss, replace(recipe.conditions, autocast=None), labels=labels, is_stock=is_stock
         )
@@ -164,11 +165,6 @@ class _CutModelTest(MeanTest):
         return self._batches.unflatten(
             tuple(each if is_host_data(each) else each.to(device, copy=True) for each in flat)
         )
-
-
-def _is_stock(model: nn.Module) -> bool:
-    libraries = {type(part).__module__.partition(".")[0] for part in model.modules()}
-    return transformers_model(model) is not None and libraries.issubset(_LIBRARIES)
 
 
 def spread_indices(size: int) -> list[int]:

@@ -150,6 +150,11 @@ class TrainerLoss:
         is_known = module.startswith("transformers.") or module == getattr(trl_class(self._trainer), "__module__", None)
         return self._trainer.compute_loss_func is not None or not is_known
 
+    @property
+    def has_known_base(self) -> bool:
+        """Whether the trainer derives from a class of TRL whose loss is known."""
+        return trl_class(self._trainer) is not None
+
     def is_chosen_by(self, inputs: Mapping[str, Any]) -> bool:
         """Whether a batch names one of several losses in a dict of the trainer's, such as that of its data set."""
         names = [value for value in inputs.values() if isinstance(value, str)]

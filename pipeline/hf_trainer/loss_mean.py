@@ -21,7 +21,9 @@ from pipeline.frontend.loss_mean import (
     Sampled,
     Setting,
     difference,
+    is_stock_model,
 )
+from pipeline.frontend.loss_trace import CONSTANT, GIVEN_COUNT
 from pipeline.hf_trainer.batches import Batch, microbatch
 from pipeline.hf_trainer.loss import TrainerLoss
 from pipeline.loading.counting import Count, LabelCount, checked_count, choose_count
@@ -57,9 +59,11 @@ class LossKind:
 
 def coupling_of(found: Finding) -> Coupling:
     """Return why a Trainer's batches stay whole. Whether a batch is even is decided when it arrives."""
-    if found.mean is Mean.EVEN_BATCHES and not found.coupling_layer:
+    if found.coupling_layer or found.doubt:
+        return found.coupling
+    if found.mean is Mean.EVEN_BATCHES:
         return INDEPENDENT
-    if found.mean is Mean.RANDOM and not found.coupling_layer:
+    if found.mean is Mean.RANDOM:
         return Coupling(f"the loss is {found.mean.value}", is_strict=False)
     return found.coupling
 
@@ -78,6 +82,9 @@ class TrainerMeanTest(MeanTest):
     ) -> None:
         super().__init__(model, loss, Conditions(device))
         self.has_schedule = loss.is_custom
+        self.is_known = not loss.is_custom and is_stock_model(model)
+        if loss.has_known_base:
+            self.libraries = (*self.libraries, "trl")
         self._trainer_loss = loss
         self._count_items = count_items
         self._has_router_loss = loss.adds_router_loss
@@ -85,6 +92,11 @@ class TrainerMeanTest(MeanTest):
     @override
     def as_input(self, part: Any, whole: Any, weight: float) -> Any:
         return microbatch(part, weight, self._count_items(whole))
+
+    @override
+    def parts_of(self, given: Any) -> tuple[Any, Mapping[str, Tensor]]:
+        counts = {GIVEN_COUNT: given["items"]} if "items" in given else {}
+        return given["inputs"], {CONSTANT: given["scale"], **counts}
 
     @override
     @contextmanager

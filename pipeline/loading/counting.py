@@ -40,20 +40,24 @@ Count = Callable[[Any], Any]  # batch -> a number
 class LabelCount:
     """Counts the labels in `batch[key]` that are not ignored; if `shifted`, without the first of each sequence.
 
-    With `class_weights`, each label counts as the weight of its class.
+    With `class_weights`, each label counts as the weight of its class; if it `adds_values`, as itself, like a weight.
     """
 
     key: Any
     shifted: bool = False
     ignored: int = IGNORE_INDEX
     class_weights: tuple[float, ...] = field(default=(), repr=False)
+    adds_values: bool = False
 
     def __call__(self, batch: Any) -> float:
         return self.of_each(batch[self.key]).sum().item()
 
     def of_each(self, labels: Tensor) -> Tensor:
         """Return what each of a batch's labels counts as, on their device."""
-        labels = (labels[..., 1:] if self.shifted else labels).long()
+        labels = labels[..., 1:] if self.shifted else labels
+        if self.adds_values:
+            return labels.float()
+        labels = labels.long()
         is_counted = labels != self.ignored
         if not self.class_weights:
             return is_counted

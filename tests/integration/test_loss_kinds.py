@@ -20,6 +20,9 @@ DATA = {
     "y": (torch.rand(SAMPLES, generator=GENERATOR) < 0.3).long(),
 }
 DATA["tags"][::3, 2:] = -100
+DATA["rare"] = (torch.arange(SAMPLES) % 16 == 13)[:, None].expand(-1, 4).clone()
+DATA["lone"] = (torch.arange(SAMPLES) % 8 == 1)[:, None].expand(-1, 4).clone()  # some micro-batches have none
+DATA["weight"] = 1 + 9.0 * DATA["rare"][:, 0]
 CLASS_WEIGHTS = torch.tensor([1.0, 10.0, 3.0])
 
 
@@ -69,10 +72,24 @@ LOSSES = {  # of the logits, (samples, 4, 3)
     "sum": lambda logits, batch: F.cross_entropy(logits[:, 0], batch["y"], reduction="sum") / 10,
     "two means": lambda logits, batch: masked(logits, batch) + logits.mean(),
     "per positive": per_positive,
+    "rare mask": lambda logits, batch: (logits[..., 0] * batch["rare"]).sum() / batch["rare"].sum().clamp(min=1),
+    "rare mask, unclamped": lambda logits, batch: (logits[..., 0] * batch["lone"]).sum() / batch["lone"].sum(),
+    "rare weights": lambda logits, batch: (logits[:, 0, 0] * batch["weight"]).sum() / batch["weight"].sum(),
+    "per rare positive": lambda logits, batch: logits.square().sum() / batch["rare"].float().sum().clamp(min=1),
+    "read count": lambda logits, batch: logits.square().sum() / max(1, batch["rare"].sum().item()),
     "Dice": dice,
     "contrastive": contrastive,
 }
-WHOLE = ("two means", "per positive", "Dice", "contrastive", "BatchNorm", "hand-written")
+WHOLE = (
+    "two means",
+    "per positive",
+    "per rare positive",
+    "read count",
+    "Dice",
+    "contrastive",
+    "BatchNorm",
+    "hand-written",
+)
 CASES = [*((name, "plain") for name in LOSSES), *(("tokens", layer) for layer in list(LAYERS)[1:])]
 
 
@@ -180,15 +197,22 @@ def test_a_schedule_that_needs_micro_batches_is_refused_and_what_is_typed_is_obe
 
 
 @scenario("2x1")
-@pytest.mark.parametrize(("layer", "count"), [("plain", 4), ("BatchNorm", 1)])
-def test_a_random_loss_is_weighted_by_its_samples_with_one_line(layer, count):
+@pytest.mark.parametrize(("layer", "is_split"), [("plain", True), ("BatchNorm", False)])
+def test_a_diffusion_loss_is_split_like_any_mean(layer, is_split):
     def denoising(model, batch):
         noise = torch.randn_like(batch["x"])
         return F.mse_loss(model(batch["x"] + noise), noise[..., :3])
 
-    result, output = fit(denoising, layer)
-    assert result.settings.microbatches == count
-    assert output.count("the loss is random") == is_first_rank()
+    assert (fit(denoising, layer)[0].settings.microbatches > 1) == is_split
+
+
+@scenario("2x1")
+@pytest.mark.parametrize("name", ["sum", "contrastive"])
+def test_noise_does_not_make_a_mean_of_another_loss(name):
+    def noisy(model, batch):
+        return LOSSES[name](model(batch["x"] + 1e-7 * torch.randn_like(batch["x"])), batch)
+
+    assert_trained(fit(noisy)[0], plain_loop(loss_of(name), zip(batches())))
 
 
 @scenario("2x1")

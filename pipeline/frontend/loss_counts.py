@@ -1,0 +1,214 @@
+"""Decide whether the number that a loss divides by is one that heturun can count, whatever the data are.
+
+The few operators that compute it from the batch's entries are run again on made-up entries, which have every kind of
+label. So it does not matter which labels happen to be in the traced samples.
+"""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from pipeline.frontend.loss_trace import CROSS_ENTROPY, ENTRY, LAYER, Node, nodes_in
+from pipeline.loading.counting import LabelCount
+from pipeline.models.labels import IGNORE_INDEX
+
+DRAWS = 24
+TOLERANCE = 1e-5  # allows for the epsilon in a denominator
+MAX_REPLAYED = 64  # operators
+_CLASSES = (0, 1, 2, 3)
+_WEIGHTS = (0.0, 0.25, 1.0, 2.5)
+_NEVER_NEGATIVE = ("input_ids", "attention_mask")
+_ZERO_IF_FIRST_IS = frozenset(
+    """div neg abs pow sqrt relu sum mean view _unsafe_view squeeze unsqueeze permute transpose t expand select slice
+    clone detach alias _to_copy""".split()  # noqa: SIM905
+)
+
+
+class CannotReplay(Exception):
+    """A value depends on more than the batch's entries and small constants."""
+
+
+def count_of(divisors: Sequence[Node], sizes: Sequence[int], *, power: int = 0) -> LabelCount | None:
+    """Return the count that a divisor is a constant multiple of; None for the number of samples.
+
+    Args:
+        divisors: the divisor in each trace, or the cross-entropy that divides by the weights of its labels.
+        sizes: each trace's number of samples. The divisor is multiplied by this `power` of it.
+
+    Raises:
+        CannotReplay: it is no such count.
+    """
+    nodes = _ancestors(divisors[0])
+    entries = [node for node in nodes if node.name == ENTRY]
+    compared = (node.arguments.get(name) for node in nodes for name in ("other", "ignore_index"))
+    numbers = {value for value in compared if type(value) is int}
+    candidates = [None, *(count for entry in entries for count in _candidates(entry, nodes, numbers))]
+    for is_mask in (False, True):  # an entry of zeros and ones is first tried with other values too
+        for count in candidates:
+            ratios = _ratios(divisors, sizes, count, numbers, power=power, is_mask=is_mask)
+            try:
+                first = next(ratios, 0.0)
+                if first > 0 and all(math.isclose(ratio, first, rel_tol=TOLERANCE) for ratio in ratios):
+                    return count
+            except IndexError, RuntimeError:  # the made-up labels do not suit the loss
+                continue
+    raise CannotReplay
+
+
+def _ancestors(node: Node) -> list[Node]:
+    found = [node]
+    for each in found:
+        parents = (
+            nodes_in([each.arguments["target"], each.arguments["weight"]]) if _counts_labels(each) else each.parents
+        )
+        if each.name == LAYER or len(found) > MAX_REPLAYED:
+            raise CannotReplay
+        found += [parent for parent in dict.fromkeys(parents) if parent not in found]
+    return found
+
+
+def _counts_labels(node: Node) -> bool:
+    return node.name == CROSS_ENTROPY
+
+
+def _candidates(entry: Node, nodes: Sequence[Node], numbers: set[int]) -> Iterator[LabelCount]:
+    assert entry.value is not None
+    if entry.key is None:
+        return
+    weights: list[tuple[float, ...]] = [()]
+    for node in nodes:
+        for table in nodes_in([node.arguments.get("weight"), node.arguments.get("self")]):
+            if not table.is_of_batch and len(table.shape) == 1 and node.name in (CROSS_ENTROPY, "index", "gather"):
+                weights.append(tuple(_replay(table, {}).tolist()))
+    for shifted in (False, True)[: entry.value.dim()]:
+        if entry.value.dtype is torch.bool:
+            yield LabelCount(entry.key, shifted, ignored=0)
+            continue
+        if not entry.value.is_floating_point():
+            for ignored in dict.fromkeys([IGNORE_INDEX, min(0, int(entry.value.min())), *sorted(numbers)]):
+                yield from (LabelCount(entry.key, shifted, ignored, each) for each in weights)
+        yield LabelCount(entry.key, shifted, ignored=0, adds_values=True)
+
+
+def _ratios(
+    divisors: Sequence[Node],
+    sizes: Sequence[int],
+    count: LabelCount | None,
+    numbers: set[int],
+    *,
+    power: int,
+    is_mask: bool,
+) -> Iterator[float]:
+    """Yield the divisor over the count for made-up entries, of which some have only one element to count."""
+    generator = torch.Generator().manual_seed(0)
+    for divisor, size in zip(divisors, sizes, strict=True):
+        entries = [node for node in _ancestors(divisor) if node.name == ENTRY]
+        domains = {entry: _domain(entry, count, numbers, is_mask=is_mask) for entry in entries}
+        for draw in range(DRAWS):
+            values = {}
+            for entry, domain in domains.items():
+                values[entry] = domain[torch.randint(len(domain), entry.shape, generator=generator, device="cpu")]
+                if count is not None and entry.key == count.key and draw < len(domain):
+                    values[entry].fill_(count.ignored).view(-1)[-1] = domain[draw]
+            counted = size if count is None else count({entry.key: value for entry, value in values.items()})
+            if counted:
+                yield _divisor_value(divisor, values) * size**power / counted
+
+
+def _domain(entry: Node, count: LabelCount | None, numbers: set[int], *, is_mask: bool) -> Tensor:
+    """Return the values that an entry may have: those that it has, and others that a loss may treat differently."""
+    value = entry.value
+    assert value is not None
+    if value.dtype is torch.bool:
+        return torch.tensor([False, True], device="cpu")
+    seen = value.unique()
+    seen = torch.cat([seen[:4], seen[-2:]]).tolist()
+    is_counted = count is not None and count.key == entry.key
+    if value.is_floating_point():
+        return torch.tensor([*_WEIGHTS, *seen], dtype=value.dtype, device="cpu")
+    if is_mask and value.dim() > 1 and set(seen) <= {0, 1} and (not is_counted or count.ignored == 0):  # type: ignore[union-attr]
+        return torch.tensor([0, 1], dtype=value.dtype, device="cpu")
+    values = {*seen, *_CLASSES, *(near for number in numbers for near in (number, number + 1) if number >= 0)}
+    ignored = IGNORE_INDEX
+    if is_counted:
+        assert count is not None
+        if count.class_weights:
+            values = {label for label in values if label < len(count.class_weights)}
+        if count.adds_values or count.ignored < 0:
+            ignored = count.ignored
+    if value.dtype is torch.int64 and entry.key not in _NEVER_NEGATIVE:
+        values.add(ignored)
+    return torch.tensor(sorted(values), device="cpu").to(value.dtype)
+
+
+def _divisor_value(node: Node, entries: Mapping[Node, Tensor]) -> float:
+    if not _counts_labels(node):
+        return float(_replay(node, entries))
+    labels = _replay(node.arguments["target"], entries).long()
+    labels = labels[labels != node.arguments["ignore_index"]]
+    weight = node.arguments["weight"]
+    return float(len(labels) if weight is None else _replay(weight, entries)[labels[labels >= 0]].sum())
+
+
+def _replay(node: Node, entries: Mapping[Node, Tensor]) -> Tensor:
+    """Return a node's value on the CPU, if the entries have these values."""
+    if node.op is None:
+        value = entries.get(node) if node.is_of_batch else node.value
+        if value is None:
+            raise CannotReplay
+        return value.detach().cpu()
+    if torch.Tag.nondeterministic_seeded in node.op.tags:
+        raise CannotReplay
+
+    def value_of(argument: Any) -> Any:
+        if isinstance(argument, list):
+            return [value_of(item) for item in argument]
+        if isinstance(argument, torch.device):
+            return torch.device("cpu")
+        return _replay(argument, entries).clone() if isinstance(argument, Node) else argument
+
+    schema = node.op._schema.arguments
+    args = [value_of(node.arguments[argument.name]) for argument in schema if not argument.kwarg_only]
+    kwargs = {argument.name: value_of(node.arguments[argument.name]) for argument in schema if argument.kwarg_only}
+    result = node.op(*args, **kwargs)
+    return result if isinstance(result, Tensor) else result[node.output]  # type: ignore[no-any-return]
+
+
+def vanishes(node: Node, count: LabelCount) -> bool:
+    """Whether a sum is zero for samples with nothing to count, which get no weight."""
+
+    def blank(part: Any) -> Tensor | None:
+        """Return an argument's value if nothing is to be counted; None if it depends on other data."""
+        if not isinstance(part, Node):
+            return torch.tensor(part, device="cpu")
+        try:
+            entries = [each for each in _ancestors(part) if each.name == ENTRY and each.key == count.key]
+            return _replay(part, {each: torch.full_like(each.value, count.ignored) for each in entries})  # type: ignore[arg-type]
+        except CannotReplay, IndexError, RuntimeError:
+            return None
+
+    def is_zero(part: Any) -> bool:
+        if (value := blank(part)) is not None:
+            return not value.any()
+        arguments = part.arguments
+        if part.name in ("mul", "dot", "mm", "bmm", "mv", "bitwise_and"):
+            return any(map(is_zero, part.parents))
+        if part.name in ("add", "sub"):
+            return is_zero(arguments["self"]) and is_zero(arguments["other"])
+        if part.name == CROSS_ENTROPY:
+            labels = blank(arguments["target"])
+            return labels is not None and bool((labels == arguments["ignore_index"]).all())
+        if part.name in ("where", "masked_fill"):
+            names = ("condition", "self", "other") if part.name == "where" else ("mask", "value", "self")
+            condition, if_true, if_false = (arguments[name] for name in names)
+            chosen = blank(condition)
+            if chosen is not None and chosen.all() == chosen.any():
+                return is_zero(if_true if chosen.all() else if_false)
+        if arguments.get("weight") is not None and part.name.startswith("binary_cross_entropy"):
+            return is_zero(arguments["weight"])
+        return part.name in _ZERO_IF_FIRST_IS and is_zero(arguments["self"])
+
+    return is_zero(node)
