@@ -40,6 +40,7 @@ from pipeline.models.global_rng import kept_generators, seeded
 from pipeline.models.labels import IGNORE_INDEX
 from pipeline.models.min_batch_size import BATCH_NORM, INDEPENDENT, Coupling, uses_batch_statistics
 from pipeline.models.probe import Probe
+from pipeline.models.python_reads import KNOWN_LIBRARIES
 from pipeline.models.replay.batch import Loss, loss_and_metrics
 from pipeline.models.replay.rows import Rows
 from pipeline.models.replay.run import run_trial
@@ -67,7 +68,6 @@ _HALF_TYPES = (torch.float16, torch.bfloat16)
 _LAYER_FUNCTIONS = ("linear", "addmm", "embedding", "conv1d", "conv2d", "layer_norm", "rms_norm", "group_norm")
 _RANDOM_PREFIXES = ("rand", "bernoulli", "uniform", "multinomial", "gumbel")
 _INDEXING = ("gather", "scatter", "scatter_", "one_hot", "embedding", "index_select", "take_along_dim", "__getitem__")
-KNOWN_LIBRARIES = ("transformers", "peft", "bitsandbytes", "liger_kernel")
 _CANNOT_EXAMINE = "cannot be examined"
 _IS_RANDOM = "draws random numbers that cannot be fixed for a test"
 _COUPLING_LAYER = "the model's samples affect each other in training"

@@ -5,12 +5,10 @@ since the operators that follow may then differ from batch to batch.
 """
 
 import operator
-import sys
 import threading
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from types import FrameType
 from typing import Any, override
 from weakref import WeakKeyDictionary
 
@@ -20,6 +18,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from pipeline.core.signatures import signature_of
+from pipeline.models.python_reads import CHECKING, NUMBER_READS, OTHER_READS, calling_packages, is_in_module
 from pipeline.models.replay.deferred_logits import DeferredLogits
 from pipeline.models.tensor_access import function_name, tensors_in
 from pipeline.torch_internals import DisableTorchFunction, TorchDispatchMode
@@ -34,13 +33,8 @@ CROSS_ENTROPY = "cross_entropy"  # with class indices, whatever torch makes of i
 OPAQUE = "an unknown tensor"
 
 MAX_KEPT_ELEMENTS = 1 << 18  # constants up to this size keep their values, as class weights need
-_READS = (
-    *("__bool__", "__int__", "__index__", "__complex__", "__contains__", "__array__", "__dlpack__"),
-    *("tolist", "numpy", "equal", "allclose", "is_nonzero"),
-)
 _PRINTS = ("__repr__", "__format__")
 _SIZES = ("shape", "size", "numel", "nelement", "__len__", "unbind")
-_DISPATCHERS = ("torch.overrides", "torch._tensor", "torch.utils._device", "pipeline.")
 
 
 @dataclass(eq=False)
@@ -194,17 +188,17 @@ class LossTrace:
             self._set(tensor, node, is_write=is_write and any(tensor is argument for argument in given.values()))
         return result
 
-    def run_function(self, function: Any, args: Any, kwargs: Mapping[str, Any], frame: FrameType) -> Any:
-        """Call a function of torch for the code in `frame`, and note what that code learns of the batch."""
+    def run_function(self, function: Any, args: Any, kwargs: Mapping[str, Any]) -> Any:
+        """Call a function of torch, and note what its caller learns of the batch."""
         name = function_name(function)
-        caller, owner = _callers(frame)
+        caller, owner = calling_packages()
         self._is_in_library = owner in self._libraries
-        is_checked = caller == "torch" or self._is_in_library  # torch only checks its arguments
+        is_checked = caller in CHECKING or self._is_in_library
         is_functional = getattr(function, "__module__", None) in ("torch.nn.functional", "torch._C._nn")
-        self._are_reads_known = is_checked or is_functional or name in (*_PRINTS, "item", "__float__")
+        self._are_reads_known = is_checked or is_functional or name in (*_PRINTS, *NUMBER_READS)
         for value in (*args, *kwargs.values()):
             self.has_read |= isinstance(value, _Read)
-        if name in _READS and not is_checked:
+        if name in OTHER_READS and not is_checked:
             for tensor in tensors_in(args):
                 self._note_read(tensor)
         elif name in _SIZES and not is_checked and self.node_of(args[0]).is_selected:
@@ -215,7 +209,7 @@ class LossTrace:
         if node is not None:
             node.shape = result.shape
             self._set(result, node)
-        if name in ("item", "__float__") and not is_checked and self.node_of(args[0]).is_of_batch:
+        if name in NUMBER_READS and not is_checked and self.node_of(args[0]).is_of_batch:
             if type(result) not in (int, float):
                 self._note_read(args[0])
                 return result
@@ -235,11 +229,10 @@ class LossTrace:
     def _note_read(self, tensor: Tensor) -> None:
         if not self.node_of(tensor).is_of_batch:
             return
-        frame: FrameType | None = sys._getframe()
-        while frame is not None and frame.f_code is not nn.Module._call_impl.__code__:
-            frame = frame.f_back
-        self._has_read_in_model |= frame is not None
-        self.has_read |= frame is None
+        if is_in_module():
+            self._has_read_in_model = True
+        else:
+            self.has_read = True
 
     def _end_layer(self, module: nn.Module, args: Any, result: Any) -> None:
         """Mark the outputs of a module that has weights, and no parts other than torch's own."""
@@ -271,20 +264,6 @@ def _view_of(tensor: Tensor) -> tuple[Any, ...]:
     return tensor.storage_offset(), tensor.shape, tensor.stride(), tensor.dtype
 
 
-def _callers(frame: FrameType | None) -> tuple[str, str]:
-    """Return the package that has called a function of torch, and the nearest one that is not torch."""
-    caller = ""
-    while frame is not None:
-        module = str(frame.f_globals.get("__name__"))
-        if not module.startswith(_DISPATCHERS):
-            package = module.partition(".")[0]
-            caller = caller or package
-            if package != "torch":
-                return caller, package
-        frame = frame.f_back
-    return caller, ""
-
-
 class _Operators(TorchDispatchMode):  # type: ignore[no-untyped-call]
     def __init__(self, trace: LossTrace) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -302,7 +281,7 @@ class _Functions(TorchFunctionMode):
 
     @override
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        return self._trace.run_function(func, args, kwargs or {}, sys._getframe())
+        return self._trace.run_function(func, args, kwargs or {})
 
 
 class _Read:

@@ -1,5 +1,8 @@
 """With no option, `fit` and `Pipeline` make a plain loop's updates for any loss, and split only what may be split."""
 
+import copy
+from unittest import mock
+
 import pytest
 import torch
 import torch.nn.functional as F
@@ -7,6 +10,7 @@ from torch import nn
 
 import heturun
 from pipeline.errors import UserError
+from pipeline.models.replay.run import Run
 from tests.helpers.log_capture import logged_lines
 from tests.helpers.plugins.scenarios import is_first_rank, scenario
 
@@ -213,6 +217,62 @@ def test_noise_does_not_make_a_mean_of_another_loss(name):
         return LOSSES[name](model(batch["x"] + 1e-7 * torch.randn_like(batch["x"])), batch)
 
     assert_trained(fit(noisy)[0], plain_loop(loss_of(name), zip(batches())))
+
+
+class Detector(nn.Module):
+    """Its boxes come from a layer before its last one."""
+
+    def __init__(self):
+        super().__init__()
+        self.body = nn.Linear(6, 8)
+        self.boxes = nn.Linear(8, 6)
+        self.neck = nn.Linear(8, 8)
+        self.classes = nn.Linear(8, 3)
+
+    def forward(self, x):
+        hidden = self.body(x[:, 0]).tanh()
+        return self.boxes(hidden), self.classes(self.neck(hidden))
+
+
+def detection(reads):
+    def loss(model, batch):
+        found = batch["rare"][:, 0]
+        is_known_early = reads == "before the model" and bool(found.any())
+        boxes, classes = model(batch["x"])
+        total = F.cross_entropy(classes, batch["y"])
+        if is_known_early or (reads == "any" and found.any()) or (reads == "len" and len(found.nonzero())):
+            total = total + F.smooth_l1_loss(boxes[found], batch["box"][found])
+        return total
+
+    return loss
+
+
+@scenario("2x1")
+@pytest.mark.parametrize("reads", ["any", "before the model", "len", "nothing"])
+def test_a_loss_may_branch_after_the_last_layer_and_then_read_any_entry_or_output(reads):
+    data = DATA | {"box": DATA["x"][:, 1] + 1}
+    torch.manual_seed(0)
+    model = Detector()
+    plain = copy.deepcopy(model)
+    optimizer = torch.optim.SGD(plain.parameters(), 0.1)
+    for batch in batches(7, data):
+        optimizer.zero_grad()
+        detection(reads)(plain, batch).backward()
+        optimizer.step()
+    options = {"batch_size": 7, "sampler": range(SAMPLES), "argv": ["--no-plots", "--partition", "2,2"]}
+    sent = []
+    with mock.patch.object(Run, "__call__", noting_outputs(sent)):
+        result = heturun.fit(
+            model, data, loss=detection(reads), optimizer=torch.optim.SGD(model.parameters(), 0.1), **options
+        )
+    assert_trained(result, [dict(plain.state_dict())])
+    if is_first_rank():
+        assert any(output.shape[1:] == (4, 6) for output in sent[-1]) == (reads != "nothing")
+
+
+def noting_outputs(sent):
+    run = Run.__call__
+    return lambda *arguments: sent.append(run(*arguments)) or sent[-1]
 
 
 @scenario("2x1")

@@ -10,6 +10,14 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from pipeline.errors import UserError
 from pipeline.models.boundary import Tensors
+from pipeline.models.python_reads import (
+    CHECKING,
+    KNOWN_LIBRARIES,
+    NUMBER_READS,
+    OTHER_READS,
+    calling_packages,
+    is_in_module,
+)
 from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.replay.batch import BatchFormat, Loss, loss_and_metrics
 from pipeline.models.replay.carried import AttributeWatch, dependencies
@@ -23,6 +31,7 @@ from pipeline.torch_internals import has_storage
 
 _ESCAPED = "a layer passes a tensor on through a hook, a list or a non-dataclass object instead of returning it"
 _CUSTOM = "a custom autograd Function or a backward hook spans them"
+_SELECTIONS = ("nonzero", "argwhere", "masked_select", "unique")  # the lengths of their results are values too
 _NUMBERS = ("idx", "index", "_id", "number", "layer")  # endings of the attributes that only number a layer
 
 
@@ -68,6 +77,11 @@ class Tracer(Run):
         self._storages: Any = WeakIdKeyDictionary()  # storage of a result -> its position
         self._derived: Any = WeakIdKeyDictionary()  # untracked tensor with a graph -> the position that it stems from
         self._foreign_uses = defaultdict[int, set[int]](set)  # id of a parameter outside the model -> positions
+        self._may_branch = False  # whether the loss function itself has read a value
+        self._may_branch_in_model = False  # whether a forward has, since the last unit
+        self._within_reach: set[Origin] = (
+            set()
+        )  # the results that the program has held since then, and since the last unit
         self._previous = 0  # the position of the last event
         self._regions: dict[Any, int] = {}  # frame of a torch.utils.checkpoint call -> the position at its start
         # All Python state at the start, and the part of it that is outside the units.
@@ -127,6 +141,7 @@ class Tracer(Run):
         if self._inside:
             return self._inside_unit(name, tensors, lambda: function(*args, **kwargs))
         self._check_escaped(tensors)
+        self._note_branch(name, tensors)
         if getattr(function, "__name__", "") in ("grad", "backward"):
             first = min((self._origins[source][0].position for source in tensors if source in self._origins), default=0)
             self._forbid(first, "the forward pass computes gradients, whose graph must be on one stage")
@@ -141,6 +156,19 @@ class Tracer(Run):
             if sources:
                 self._derived.update(dict.fromkeys(tensors_in(result), min(sources)))
         return result
+
+    def _note_branch(self, name: str, tensors: Sequence[Tensor]) -> None:
+        """Note what the loss could read on another path, if the program reads a value and so may take one."""
+        is_masking = name == "__getitem__" and any(index.dtype is torch.bool for index in tensors[1:])
+        selects = name in _SELECTIONS or is_masking or (name == "where" and len(tensors) == 1)
+        reads = selects or name in (*NUMBER_READS, *OTHER_READS)
+        if reads and calling_packages()[0] not in (*CHECKING, *KNOWN_LIBRARIES, "trl"):
+            if is_in_module():
+                self._may_branch_in_model = True
+            else:
+                self._may_branch = True
+        if self._may_branch or self._may_branch_in_model:
+            self._within_reach.update(origin for origin, _ in self._origins.values())
 
     def _random_state(self) -> list[Tensor]:
         device = self._shell.device
@@ -192,6 +220,8 @@ class Tracer(Run):
 
     @override
     def _position_of(self, unit: Unit) -> int:
+        self._may_branch_in_model = False
+        self._within_reach.clear()
         position = self.order.setdefault(unit.path, len(self.order))
         self.calls[unit.path].add(max(position, self._position))
         return position
@@ -266,6 +296,8 @@ class Tracer(Run):
 
     @override
     def _finish(self, result: Any) -> tuple[Tensor, ...]:
+        self._note_branch("", ())
+        self.last_read |= dict.fromkeys(self._within_reach, END)
         names = tuple(loss_and_metrics(result)[1])
         self._plan.metrics = names if self._trial.model.training or not self._plan.metrics else self._plan.metrics
         return super()._finish(result)

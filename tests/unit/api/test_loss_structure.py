@@ -9,6 +9,7 @@ from torch import nn
 
 from pipeline.frontend.loss_mean import Mean, MeanTest, Sampled
 from pipeline.loading.counting import LabelCount
+from pipeline.models.replay.batch import default_loss
 from pipeline.models.replay.trial import ON_CPU
 
 GENERATOR = torch.Generator().manual_seed(0)
@@ -220,3 +221,9 @@ def test_a_weight_penalty_may_be_added_to_a_mean_but_not_to_a_sum():
 
     assert found(torch.mean).coupling.reason == ""
     assert found(torch.sum).coupling.reason == "the loss adds a sum over the samples to other terms"
+
+
+def test_the_default_loss_of_a_model_of_ones_own_is_split():
+    pairs = Sampled.of_rows((BATCH["x"], BATCH["c"]))
+    found = MeanTest(nn.Linear(5, 4), default_loss, ON_CPU, labels=LabelCount(1)).find(lambda: pairs)
+    assert (found.count, found.coupling.reason) == (LabelCount(1), "")
