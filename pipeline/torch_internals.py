@@ -10,6 +10,7 @@ and `checkpointing/dcp_metadata.py` the private classes that checkpoints store.
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
@@ -40,7 +41,9 @@ __all__ = [
     "TorchDispatchMode",
     "allgather_options",
     "are_functorch_transforms_active",
+    "backend_of",
     "backward_retains_graph",
+    "compiled_frames",
     "count_collectives",
     "count_storage_users",
     "default_store",
@@ -72,6 +75,7 @@ __all__ = [
     "tree_map",
     "tree_map_only",
     "tree_unflatten",
+    "uncompiled",
     "unset_fake_temporarily",
     "without_dynamo",
     "without_mode",
@@ -237,6 +241,29 @@ def preserving_versions(tensors: Iterable[Tensor]) -> AbstractContextManager[obj
 def import_dynamo() -> Any:
     """Import and return TorchDynamo, which takes as long as importing torch."""
     return import_module("torch._dynamo")
+
+
+def compiled_frames() -> int:
+    """Return how many frames this process has tried to compile."""
+    count: int = private(import_dynamo().utils, "counters")["frames"]["total"]
+    return count
+
+
+def uncompiled(function: Any) -> Any:
+    """Return what `torch.compile` was given, if it has returned this function; else None."""
+    return getattr(function, "_torchdynamo_orig_callable", None)
+
+
+def backend_of(function: Any) -> str | Callable[..., Any] | None:
+    """Return the backend of a function that `torch.compile` has returned, without its options; else None."""
+    if uncompiled(function) is None or not inspect.isfunction(function):
+        return None
+    callback = inspect.getclosurevars(function).nonlocals.get("callback")
+    if not callback:  # `torch.compiler.disable` has made it
+        return None
+    wrapper = private(import_dynamo().eval_frame, "innermost_backend")(callback)
+    backend: str | Callable[..., Any] = getattr(wrapper, "compiler_fn", "inductor")
+    return backend
 
 
 def without_dynamo[Function: Callable[..., Any]](function: Function) -> Function:

@@ -6,6 +6,7 @@ since the operators that follow may then differ from batch to batch.
 
 import operator
 import threading
+import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -120,8 +121,10 @@ class LossTrace:
             self._set(
                 tensor, Node(kind, tensor.shape, key=keys.get(id(tensor)), value=value, is_of_batch=kind == ENTRY)
             )
-        with nn.modules.module.register_module_forward_hook(self._end_layer), _Operators(self), _Functions(self):
-            yield
+        with warnings.catch_warnings(), nn.modules.module.register_module_forward_hook(self._end_layer):
+            warnings.filterwarnings("ignore", "Using `torch.compile.*global hooks")
+            with _Operators(self), _Functions(self):
+                yield
         self.has_read |= self._has_read_in_model
 
     def node_of(self, tensor: Tensor) -> Node:

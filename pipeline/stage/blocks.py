@@ -3,7 +3,6 @@
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import torch
@@ -12,10 +11,7 @@ from torch import nn
 from pipeline.core import patches
 from pipeline.models.quantised import prepare_for_training
 from pipeline.stage.batchnorm import DeferredBatchNorm, defer_batch_norm, stop_deferring
-from pipeline.torch_internals import import_dynamo
 from pipeline.transport.device_wait import DEFAULT_WAITER, DeviceWaiter
-
-MAX_VARIANTS = 128  # per compiled block class: shapes x train or eval x batch sizes
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +51,7 @@ class StageOptions:
     recompute: bool = False
     channels_last: bool = False
     compile: bool = False
-    compile_backend: str = "inductor"
+    compile_backend: str | Callable[..., Any] = "inductor"
     deferred_batchnorm: bool = False
     decay_norm_and_bias: bool = True
     max_norm: float | None = None
@@ -99,13 +95,3 @@ def _leave_in_place() -> None:
 
 def deferred_norms(modules: Sequence[tuple[str, nn.Module]]) -> list[DeferredBatchNorm]:
     return [part for _, module in modules for part in module.modules() if isinstance(part, DeferredBatchNorm)]
-
-
-def compiler(backend: str) -> Callable[[nn.Module], Callable[..., Any]]:
-    """Return `torch.compile` for blocks, with static shapes: blocks of one class would otherwise become dynamic.
-
-    Such blocks also share one recompile limit, beyond which they would silently run uncompiled, so it is raised.
-    """
-    config = import_dynamo().config
-    patches.RECOMPILE_LIMIT.set(config, recompile_limit=max(config.recompile_limit, MAX_VARIANTS))
-    return partial(torch.compile, dynamic=False, backend=backend)

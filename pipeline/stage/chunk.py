@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from pipeline.models.boundary import Call
-from pipeline.models.criterion import Criterion
+from pipeline.models.criterion import Criterion, LossCall
 from pipeline.models.replay.blocks import Segment
 from pipeline.models.replay.intercept import Unit, UnitSeeds
 from pipeline.stage.blocks import BlockModule
@@ -53,6 +53,7 @@ class Chunk:
     window: int = 1
     in_flight: dict[int, InFlight] = field(default_factory=dict, init=False)
     steps: list[tuple[int, Call]] = field(default_factory=list, init=False)  # (block index, callable)
+    loss: LossCall | None = field(default=None, init=False)  # the compiled form of `criterion`
     segment: Segment | None = field(default=None, init=False)  # replaces `steps` for the blocks of a cut model
     state: ForwardState | None = field(default=None, init=False)  # set if whole forwards are recomputed
     layers: dict[Any, Layer] = field(default_factory=dict, init=False)  # recomputed layers, by unit or block index

@@ -119,7 +119,7 @@ class EagerPasses:
             if local.criterion is None:
                 return outputs, sums
             after = local.blocks[-1].index + 1
-            loss, loss_sums = seeds.call(after, local.criterion, outputs, entry.targets, entry.counts)
+            loss, loss_sums = seeds.call(after, local.loss or local.criterion, outputs, entry.targets, entry.counts)
         return (loss,), sums | loss_sums
 
     def _run_blocks(

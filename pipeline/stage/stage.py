@@ -12,21 +12,23 @@ If a worker holds several stages of the model, each is a `Chunk`; they share the
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 import torch
 from torch import nn
 
 from pipeline.models.boundary import caller
+from pipeline.models.criterion import compiled_loss
 from pipeline.models.forward_code import may_be_sparse, may_recompute, may_unfreeze
 from pipeline.models.origins import Origins
 from pipeline.models.python_state import Reachable
 from pipeline.models.quantised import is_packed
 from pipeline.models.replay.blocks import fused, instance_of, layers_of
 from pipeline.schedules.program import MAX_KEPT_BY_LAYER
-from pipeline.stage.blocks import BlockModule, StageOptions, compiler, prepare
+from pipeline.stage.blocks import BlockModule, StageOptions, prepare
 from pipeline.stage.chunk import Chunk
+from pipeline.stage.compiled import CompiledBlock
 from pipeline.stage.eager_passes import EagerPasses
 from pipeline.stage.graphs.passes import GraphedPasses
 from pipeline.stage.optim.base import OptimizerFactory
@@ -183,7 +185,10 @@ class Stage:
         options = self.options
         for block in chunk.blocks:
             prepare(block.module, options, self._undo)
-        wrap = compiler(options.compile_backend) if options.compile else (lambda module: module)
+        wrap: Callable[[Any], Any] = lambda module: module  # noqa: E731
+        if options.compile:
+            wrap = partial(CompiledBlock, backend=options.compile_backend)
+            chunk.loss = None if chunk.criterion is None else compiled_loss(chunk.criterion, wrap)
         chunk.segment = fused([block.module for block in chunk.blocks], wrap)
         chunk.steps = [
             (block.index, caller(block.module, sequential=block.sequential, function=wrap(block.module)))

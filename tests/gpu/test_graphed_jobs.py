@@ -115,7 +115,7 @@ def train(script, shape, flags, folder):
 def train_rank(script, shape, flags, folder):
     """Return this rank's final values, the number of its forwards that were replayed, and why it gave up graphs."""
     if folder.name == "one replica eager" and os.environ["RANK"] == "0":
-        flags += " --cuda-graphs off"
+        torch.cuda.CUDAGraph.replay = lambda graph: None  # a faulty driver, which the comparison finds
     stage = train(script, shape, flags, folder)
     buffers = [buffer for _, module in stage.modules for buffer in module.buffers() if buffer.is_cuda]
     values = [tensor.cpu() for tensor in (*stage.weights.newest.flats.values(), *buffers)]
@@ -154,6 +154,7 @@ def test_under_all_reduce_one_replica_may_stay_eager(tmp_path):
     flags = "--partition 2,3 --pipeline 1f1b --microbatches 2"
     found = run("resnet", "2x2", {"eager": flags, "one replica eager": f"{flags} --cuda-graphs on"}, tmp_path)
     assert [replayed > 0 for _, replayed, _ in found["one replica eager"]] == [False, True, True, True]
+    assert found["one replica eager"][0][2] == "a replay differs from an eager pass"
     assert_same_values(found["one replica eager"], found["eager"])
 
 

@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager, ExitStack, closing, contextmanage
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, cached_property, partial
+from itertools import product
 from typing import Any, override
 
 import torch
@@ -31,6 +32,7 @@ from pipeline.models.replay.run import Run, count_tokens, outputs_of, run_trial,
 from pipeline.models.replay.shell import ModuleTree, Shell
 from pipeline.models.replay.trial import CPU, Conditions, trial_of, without_collectives
 from pipeline.models.replay.units import copy_modules, has_extra_state, held_tensors
+from pipeline.torch_internals import backend_of, uncompiled
 
 
 @dataclass(eq=False, kw_only=True)
@@ -93,6 +95,11 @@ class Recipe:
             self.head.obstacle = "the model or the loss function is compiled"
         self.head.switch_on(self.module(), self.loss, self.batches, self.conditions)
         return self.head.obstacle
+
+    @property
+    def backend(self) -> str | Callable[..., Any] | None:
+        """The backend with which the program has compiled the model or the loss, if it has."""
+        return self._inspected.backend
 
     @cached_property
     def _inspected(self) -> Instance:
@@ -238,9 +245,32 @@ class Instance(ModuleTree):
     @cached_property
     def is_compiled(self) -> bool:
         """Whether the user has compiled code outside the units, whose graph an interception would break."""
-        functions = [self.recipe.loss, *(vars(module).get("forward") for module in self.outer_modules.values())]
-        in_place = any(module._compiled_call_impl is not None for module in self.outer_modules.values())
-        return in_place or any(hasattr(function, "_torchdynamo_orig_callable") for function in functions)
+        return uncompiled(self.recipe.loss) is not None or bool(self._compiled_calls)
+
+    @cached_property
+    def _compiled_calls(self) -> list[tuple[nn.Module, str]]:
+        """The modules outside the units that the user has compiled, each with the attribute that holds the result."""
+        places = product(self.outer_modules.values(), ("_compiled_call_impl", "forward"))
+        return [(module, name) for module, name in places if uncompiled(vars(module).get(name)) is not None]
+
+    @property
+    def backend(self) -> str | Callable[..., Any] | None:
+        """The backend with which the user has compiled code outside the units, if any."""
+        functions = [*(vars(module)[name] for module, name in self._compiled_calls), self.recipe.loss]
+        return next(filter(None, map(backend_of, functions)), None)
+
+    @contextmanager
+    def without_outer_compilation(self) -> Iterator[Loss]:
+        """Context in which the code outside the units runs eagerly, as a replay needs; it yields the loss function."""
+        compiled = [(vars(module), name, vars(module)[name]) for module, name in self._compiled_calls]
+        for module, name in self._compiled_calls:
+            eager = module._modules.get("_orig_mod", uncompiled(vars(module)[name]))
+            vars(module)[name] = eager if name == "forward" else None
+        try:
+            yield uncompiled(self.recipe.loss) or self.recipe.loss
+        finally:
+            for attributes, name, function in compiled:
+                attributes[name] = function
 
     def outer_state(self) -> dict[str, tuple[nn.Module, str]]:
         """Return full name -> (module, attribute) of the state outside the units that every stage has.
@@ -429,7 +459,8 @@ class Segment:
                 if instance.is_compiled and self._compute is _plainly:
                     return outputs_of(loss(instance.model, batch), instance.plan)
                 return outputs_of(run_whole(instance, loss, batch, seeds, self._compute), instance.plan)
-            return Run(self._shell, instance.plan, self._blocks, seeds)(recipe.batches, recipe.loss, inputs)
+            with instance.without_outer_compilation() if instance.is_compiled else nullcontext(recipe.loss) as loss:
+                return Run(self._shell, instance.plan, self._blocks, seeds)(recipe.batches, loss, inputs)
 
     def token_sums(self, inputs: Tensors) -> dict[str, Tensor]:
         """Return the number of tokens in a micro-batch as a sum for the log; {} if the example has none."""

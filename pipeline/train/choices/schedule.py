@@ -106,7 +106,8 @@ def _candidates(settings: Settings, memory: MemoryModel) -> list[str]:
         if isinstance(model, CutModel) and model.recipe.plan.outer_changes:  # a worker would apply them twice
             return []
     names = ["1f1b-v"]
-    if not settings.compile and settings.cuda_graphs != "on" and _may_split(model):
+    is_compiled = settings.compile or (isinstance(model, CutModel) and model.recipe.backend is not None)
+    if not is_compiled and settings.cuda_graphs != "on" and _may_split(model):
         names.append("zb-v")
     return names
 

@@ -21,6 +21,7 @@ from pipeline.checkpointing.divergence import DivergenceCheck
 from pipeline.cluster.hardware.cpu_limits import threads_per_worker
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
+from pipeline.core.log import get_logger
 from pipeline.core.observers import Observer
 from pipeline.core.trace import ROUND, STALL, Recorder, Span, shift
 from pipeline.datasets.base import BatchSamples
@@ -42,6 +43,7 @@ from pipeline.loading.sent_targets import SentTargets, StageFeeds, Updates
 from pipeline.loading.stream_processes import feed_options
 from pipeline.loading.user_sampler import SamplerOrder
 from pipeline.models.min_batch_size import has_batch_norm
+from pipeline.models.replay.cut import CutModel
 from pipeline.replicas.collectives import Collectives
 from pipeline.replicas.elastic import ElasticReplicas
 from pipeline.replicas.elastic_collectives import ElasticCollectives
@@ -97,6 +99,8 @@ from pipeline.train.saving.stateful import (
 from pipeline.train.saving.user_optimizer import UserOptimizerState, check_splittable, choose_optimizer, move_state
 from pipeline.transport import device_waiter
 from pipeline.transport.protocol import Tensors, Transport
+
+logger = get_logger(__name__, rank_zero_only=True)
 
 TRACED_ACTIONS = 100_000  # kept per rank by --trace, about 20 MB
 
@@ -493,6 +497,18 @@ class Worker(ABC):
             divergence=self._divergence,
         )
 
+    def _programs_backend(self) -> str | Callable[..., Any] | None:
+        """Return the backend for the blocks of a model that the program has compiled, and that is cut into stages."""
+        model = self.task.model
+        if not isinstance(model, CutModel) or len(self.plan.counts) == 1 or model.recipe.backend is None:
+            return None
+        if self.plan.schedule.splits_backward:
+            line = f"the compiled model runs uncompiled, since --pipeline {self.settings.pipeline} splits each backward"
+        else:
+            line = "the compiled model is compiled again block by block, since it runs on several stages"
+        logger.info(line)
+        return None if self.plan.schedule.splits_backward else model.recipe.backend
+
     def _make_stage(self) -> Stage:
         settings = self.settings
         spec = self.plan.spec
@@ -500,13 +516,15 @@ class Worker(ABC):
         graphs = None
         if uses_graphs(settings) and self.world.device.type == "cuda":
             graphs = GraphOptions(microbatches=self.plan.microbatches, waiter=device_waiter(self.world))
+        backend = self._programs_backend()
         options = StageOptions(
             seed=settings.seed,
             pipeline=self.world.pipeline,
             amp=AMP[settings.amp],
             recompute=settings.recompute,
             channels_last=settings.channels_last,
-            compile=settings.compile,
+            compile=settings.compile or backend is not None,
+            compile_backend=backend or "inductor",
             deferred_batchnorm=settings.batchnorm == "deferred",
             decay_norm_and_bias=not settings.no_decay_norm_bias,
             max_norm=settings.clip_grad_norm,
