@@ -46,7 +46,7 @@ EXAMPLE = "{name: V100, memory_gb: 16, speed: 1.5}"
 _FIRST_LINE = re.compile(r"^[ \t]*([^#\s][^#\n]*)", re.MULTILINE)
 _HOST_START = re.compile(r"\w|\[[\w:.%]+\]")
 _YAML_KEY = re.compile(r":(\s|$)")
-_SLOTS_LINE = re.compile(r"\s*\S+\s+slots\s*=\s*[0-9]+")
+_SLOTS_LINE = re.compile(r"\s*\S+\s+slots\s*=\s*[0-9]+(\s+max[_-]slots\s*=\s*[0-9]+)?")
 
 
 class GpuSpec(NamedTuple):

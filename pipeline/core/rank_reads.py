@@ -132,6 +132,14 @@ def true_value(name: str) -> str | None:
 # --- what the records show
 
 
+def rank_read() -> str | None:
+    """Return the name of a variable from which the script or its data have read the rank, if there is one."""
+    names = [
+        read.name for read in tuple(_reads) if read.name in GLOBAL_RANK_VARIABLES and (read.by_script or read.by_data)
+    ]
+    return min(names, default=None)
+
+
 def size_read() -> str | None:
     """Return the name of a number of ranks above 1 that the script or its data have read, if there is one."""
     names = [read.name for read in tuple(_reads) if read.is_of_size and read.by_script]

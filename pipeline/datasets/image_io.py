@@ -11,13 +11,15 @@ by their range:
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import suppress
+from io import BytesIO
 from pathlib import Path
 from typing import IO
 
 import numpy as np
 from numpy.typing import NDArray
+from PIL import ExifTags, ImageCms, ImageOps, UnidentifiedImageError
 from PIL import Image as Pillow
-from PIL import ImageCms, UnidentifiedImageError
 
 from pipeline.errors import DamagedSample, UserError
 
@@ -85,6 +87,17 @@ def size_of(source: Path | IO[bytes]) -> tuple[int, int] | None:
             return image.size
     except OSError, SyntaxError, ValueError, Pillow.DecompressionBombError:
         return None
+
+
+def upright(data: bytes) -> IO[bytes]:
+    """Return an image's file; if an EXIF tag says to turn the image, a lossless file of the turned pixels."""
+    with suppress(OSError, SyntaxError, ValueError, Pillow.DecompressionBombError), Pillow.open(BytesIO(data)) as image:
+        has_tags = image.info.keys() & {"exif", "xmp"}  # `getexif` would decode a PNG to look for them
+        if has_tags and image.getexif().get(ExifTags.Base.Orientation, 1) != 1:
+            turned = BytesIO()
+            to_rgb(ImageOps.exif_transpose(image)).save(turned, "PPM")
+            data = turned.getvalue()
+    return BytesIO(data)  # `decode` reports a damaged file
 
 
 def to_rgb(image: Pillow.Image) -> Pillow.Image:

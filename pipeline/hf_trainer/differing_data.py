@@ -1,6 +1,7 @@
 """Decide what to do when the ranks of a Trainer's job have loaded different training batches.
 
     a data set or sampler says that it is one rank's share    refuse: the other shares would not be trained on
+    a new run's script read its rank, and shares no sample    refuse, if all samples were read and are not random
     the ranks would make different numbers of steps           refuse
     the same samples and indices, other random numbers        each pipeline reads its own rows
     the same samples in another order                         all use one rank's batches
@@ -14,20 +15,23 @@ Samples that no other rank has do not prove a division by rank: an unseeded subs
 
 import copy
 import math
+import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
-from itertools import pairwise
+from itertools import combinations, islice, pairwise
 from typing import Annotated, Any, NamedTuple
 
 from torch.utils.data import DistributedSampler, IterableDataset, Subset, get_worker_info
 from transformers.trainer_utils import has_length
 
 from pipeline.core.agreement import Fold
+from pipeline.core.attempt import current_attempt
 from pipeline.core.hidden_rank import as_one_process
 from pipeline.core.log import get_logger
+from pipeline.core.rank_reads import rank_read
 from pipeline.hf_trainer.exchange import digest
 from pipeline.hf_trainer.loader_processes import options_of_loader, read_aside
 from pipeline.hf_trainer.row_reading import has_stream, spread_over
@@ -39,6 +43,7 @@ logger = get_logger(__name__)
 
 READ_SAMPLES = 10_000
 READ_S = 10.0
+REREAD_SAMPLES = 16
 STRIDED_INDICES = 16  # number of indices that are inspected to recognise a shard of every n-th row
 SEED_REMEDY = (
     "call transformers.set_seed before the data are created, split or shuffled, and do not divide them by RANK"
@@ -119,13 +124,17 @@ class TrainingData:
         """
         options = options_of_loader(self._trainer.args, self._trainer.callback_handler.train_dataloader)
         options = replace(options, timeout_s=options.timeout_s + READ_S)
-        return read_aside(options, partial(_describe_samples, options.dataset))
+        attempt = current_attempt(os.environ)
+        is_new = not self._trainer.state.global_step and not (attempt and attempt.is_relaunch)
+        samples: dict[str, Any] = read_aside(options, partial(_describe_samples, options.dataset))
+        return samples | {"rank_read": rank_read() if is_new else None}
 
 
 def _describe_samples(dataset: Any) -> dict[str, Any]:
     digests: list[int] = []
     spread: list[int] = []
     is_complete = False
+    is_repeatable = False
     is_stream = isinstance(dataset, IterableDataset)
     deadline = time.monotonic() + READ_S
     try:
@@ -138,9 +147,19 @@ def _describe_samples(dataset: Any) -> dict[str, Any]:
                 is_complete = True
             if not is_complete and not is_stream:
                 spread = [_digest_of(dataset[row]) for row in spread_over(range(len(dataset)))]
+        if is_complete:
+            with seeded(1), as_one_process() if is_stream else nullcontext():
+                again = map(_digest_of, islice(_samples_of(dataset), REREAD_SAMPLES))
+                is_repeatable = list(again) == digests[:REREAD_SAMPLES]
     except Exception as error:  # the data then count as unknown, which gets a warning
         logger.debug("the training samples cannot be compared: %r", error)
-    return {"digests": sorted(digests), "is_complete": is_complete, "by_index": digest([digests, spread])}
+    by_index = digest([digests, spread])
+    return {
+        "digests": sorted(digests),
+        "is_complete": is_complete,
+        "is_repeatable": is_repeatable,
+        "by_index": by_index,
+    }
 
 
 def judge(
@@ -164,6 +183,7 @@ def judge(
     have_same_samples = have_common_samples and len(contents) == 1
 
     refusal = _division_by_rank(ranks, are_disjoint=are_complete and not have_common_samples) or _unequal_steps(ranks)
+    refusal = refusal or _disjoint_after_rank_read(ranks, digests)
     if refusal is not None and may_refuse:
         return Verdict(refusal=refusal)
 
@@ -196,6 +216,17 @@ def _division_by_rank(ranks: Sequence[Mapping[str, Any]], *, are_disjoint: bool)
     if not (are_disjoint or all(share["is_certain"] for share in shares)):
         return None
     return divided_by_rank(shares[0]["by"])
+
+
+def _disjoint_after_rank_read(ranks: Sequence[Mapping[str, Any]], digests: Sequence[set[int]]) -> str | None:
+    """Recognise shards whatever has made them, as after `map`. Random subsets would rarely be disjoint in pairs."""
+    variable = next(filter(None, (rank["rank_read"] for rank in ranks)), None)
+    sets = set(map(frozenset, digests))
+    if variable is None or len(sets) == 1 or not all(rank["is_repeatable"] for rank in ranks):
+        return None
+    if not all(one.isdisjoint(other) for one, other in combinations(sets, 2)):
+        return None
+    return divided_by_rank(f"the script reads {variable}, and the ranks have no sample in common")
 
 
 def _unequal_steps(ranks: Sequence[Mapping[str, Any]]) -> str | None:

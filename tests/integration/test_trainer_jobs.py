@@ -227,7 +227,7 @@ def test_ranks_with_different_data_use_those_of_the_main_rank_and_say_so(outcome
 def test_data_divided_by_rank_are_refused_before_the_first_step(outcome):
     for rank in outcome.ranks:
         outcomes = seen(outcome.folder, rank)
-        for name in ("stream", "table", "shuffled table", "every n-th row", "subset", "sampler"):
+        for name in ("stream", "table", "shuffled table", "every n-th row", "subset", "sampler", "list", "mapped"):
             refusal, steps = outcomes[name]
             assert steps == 0 and "the training data are divided by rank" in refusal, name
         refusal, steps = outcomes["unequal epochs"]
@@ -236,7 +236,7 @@ def test_data_divided_by_rank_are_refused_before_the_first_step(outcome):
 
 @in_jobs("divided")
 def test_data_that_may_be_divided_by_rank_train_with_a_warning(outcome):
-    assert seen(outcome.folder, 0)["list"] == (None, 3)
+    assert seen(outcome.folder, 0)["random"] == (None, 3)
     (warning,) = outcome.warnings
     assert "the ranks have no training sample in common" in warning and "do not divide them by RANK" in warning
 

@@ -82,8 +82,10 @@ class Job:
     built_in_optimizer: bool = feature(False, True)  # chosen by options, rather than given as an object
     scheduler: str | None = feature(None, "linear", "cosine", "plateau")
     loss: str = feature("default", "default", "own", trainer=(*["default"] * 3, "own", "function", "smoothing"))
-    # What an "own" loss is. Only the first is given a count=, and the last two do not add up over pipelines.
-    own_loss: str = feature("counted", "tokens", "class weights", "sum", "contrastive", trainer=("counted",))
+    # What an "own" loss is. Only the first is given a count=, and the last three do not add up over pipelines.
+    own_loss: str = feature(
+        "counted", "tokens", "class weights", "noisy", "sum", "contrastive", "rare positives", trainer=("counted",)
+    )
 
     padding: str | None = feature(None, "right", "right", "left")  # None: all samples are equally long
     ignored_labels: str | None = feature(None, "prompts", "rows")
@@ -232,12 +234,12 @@ def _for_its_model(job: Job) -> Job:
 def _for_its_loss(job: Job) -> Job:
     if job.loss != "own":
         return job.without("own_loss")
-    if job.own_loss not in ("sum", "contrastive"):
+    if job.own_loss not in ("sum", "contrastive", "rare positives"):
         return job
     if max(num_pipelines(job.layout), num_pipelines(job.resumed_layout)) > 1:  # replicas behave as under DDP
         return replace(job, own_loss="tokens")
     job = job.without("accumulate")
-    if job.own_loss == "contrastive":  # a typed count is obeyed, and a batch without labels would be NaN
+    if job.own_loss != "sum":  # a typed count is obeyed, and a batch without labels would be NaN
         job = job.without("microbatches", "ignored_labels")
     return job
 

@@ -33,6 +33,8 @@ def count_targets(job, batch):
 
 def own_loss(job, logits, labels, reduction="mean"):
     class_weights = 1.0 + torch.arange(logits.shape[-1]) % 3
+    if job.own_loss == "noisy":  # too faint to show beside the reference's own draws
+        logits = logits + 1e-9 * torch.randn_like(logits)
     loss = F.cross_entropy(
         logits.flatten(0, -2),
         _targets(job, labels).flatten(),
@@ -43,6 +45,9 @@ def own_loss(job, logits, labels, reduction="mean"):
     )
     if job.own_loss == "sum":
         return loss / 50
+    if job.own_loss == "rare positives":  # about one sample in eight
+        positives = labels.reshape(len(labels), -1).clamp(min=0).sum(1) % 8 == 1
+        return loss / (1 + positives.sum())
     if job.own_loss == "contrastive":
         features = logits if logits.dim() == 2 else logits[:, -1 if job.padding == "left" else 0]
         features = F.normalize(features)

@@ -26,7 +26,9 @@ from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, fields, replace
+from itertools import filterfalse
 from pathlib import Path
+from typing import NamedTuple
 
 import h5py
 from rich.console import Console
@@ -45,7 +47,7 @@ from pipeline.errors import UserError
 
 COMMAND = "heturun prepare-wiki"
 WARN_ABOVE = 0.01  # warn if a larger fraction of all tokens is unknown or truncated
-MAX_STRIPPED = 0.01  # a trained vocabulary keeps accents and other marks if they are a larger fraction of the text
+MAX_STRIPPED = 0.02  # a trained vocabulary keeps accents and other marks if a larger fraction of the words has any
 FEW_CAPITALS = 0.002  # fraction of the characters; about one word in a hundred
 MAX_NOT_NEXT = 0.75  # half of the pairs are drawn as random, and a lone sentence always gives a random pair
 FEWEST_JUDGED_PAIRS = 30
@@ -147,14 +149,14 @@ def prepare(
         store = _read(files, work, report)
         job = job.for_text(articles=store.count, size=store.size)
         _check_no_other_shards(output, job)
-        characters = _count_characters(store)
+        counts = _count_text(store)
         if vocabulary is None:
-            vocabulary = _train(store, job, characters, train_vocab or 0, character_coverage, report)
+            vocabulary = _train(store, job, counts, train_vocab or 0, character_coverage, report)
         elif job.lowercase is False:
-            _check_capitals(vocabulary, characters)
+            _check_capitals(vocabulary, counts.characters)
         report.say(f"the vocabulary has {vocabulary.describe()}")
         written = _write_shards(store, vocabulary, job, output, processes, report)
-    _report_deleted(vocabulary, characters, report, is_sample=store.size > VOCABULARY_BYTES)
+    _report_deleted(vocabulary, counts, report, is_sample=store.size > VOCABULARY_BYTES)
     return written
 
 
@@ -249,14 +251,34 @@ def _read(files: Sequence[Path], work: Path, report: _Report) -> ArticleStore:
     return store
 
 
-def _count_characters(store: ArticleStore) -> Counter[str]:
-    """Count the characters of the text, or of a sample of a large text, apart from white space."""
+class _TextCounts(NamedTuple):
+    """The characters of a text, apart from white space; its words that are not ASCII; and the number of all words."""
+
+    characters: Counter[str]
+    other_words: Counter[str]
+    words: int
+
+    def stripped_share(self, vocabulary: Vocabulary) -> float:
+        """Return the share of the words that a vocabulary changes only because it strips accents."""
+        with_marks = replace(vocabulary, strip_accents=False)
+        marked = {each for each in self.characters if vocabulary.deleted({each: 1}) > with_marks.deleted({each: 1})}
+        changed = sum(count for word, count in self.other_words.items() if not marked.isdisjoint(word))
+        return changed / max(1, self.words)
+
+
+def _count_text(store: ArticleStore) -> _TextCounts:
+    """Count the text, or a sample of a large text."""
     characters: Counter[str] = Counter()
+    other_words: Counter[str] = Counter()
+    total = 0
     step = max(1, math.ceil(store.size / VOCABULARY_BYTES))
     for article in store.read(range(0, store.count, step)):
         for paragraph in article:
-            characters.update("".join(paragraph.split()))
-    return characters
+            words = paragraph.split()
+            characters.update("".join(words))
+            other_words.update(filterfalse(str.isascii, words))
+            total += len(words)
+    return _TextCounts(characters, other_words, total)
 
 
 def _check_capitals(vocabulary: Vocabulary, characters: Counter[str]) -> None:
@@ -269,26 +291,22 @@ def _check_capitals(vocabulary: Vocabulary, characters: Counter[str]) -> None:
         )
 
 
-def _stripped_share(vocabulary: Vocabulary, characters: Counter[str]) -> float:
-    """Return the share of the characters that a vocabulary deletes only because it strips accents."""
-    with_marks = replace(vocabulary, strip_accents=False)
-    return (vocabulary.deleted(characters) - with_marks.deleted(characters)) / max(1, characters.total())
-
-
-def _report_deleted(vocabulary: Vocabulary, characters: Counter[str], report: _Report, *, is_sample: bool) -> None:
+def _report_deleted(vocabulary: Vocabulary, counts: _TextCounts, report: _Report, *, is_sample: bool) -> None:
+    characters = counts.characters
     deleted = vocabulary.deleted(characters)
     share = deleted / max(1, characters.total())
     text = "a sample of the text" if is_sample else "the text"
     report.say(f"normalisation deleted {deleted:,} of the {characters.total():,} characters of {text} ({share:.2%})")
-    if _stripped_share(vocabulary, characters) > MAX_STRIPPED:
+    changed = counts.stripped_share(vocabulary)
+    if changed > MAX_STRIPPED:
         report.say(
-            f"warning: the vocabulary strips accents, vowel signs and other marks, which deleted {share:.1%} of the "
-            "text; use a vocabulary that keeps them, or --train-vocab"
+            f"warning: the vocabulary strips accents, vowel signs and other marks, which changed {changed:.1%} of the "
+            "words; use a vocabulary that keeps them, or --train-vocab"
         )
 
 
 def _train(
-    store: ArticleStore, job: Job, characters: Counter[str], size: int, coverage: float, report: _Report
+    store: ArticleStore, job: Job, counts: _TextCounts, size: int, coverage: float, report: _Report
 ) -> Vocabulary:
     """Train a vocabulary on the articles of the training shards, or on a sample from all of those shards."""
     assert job.shards is not None
@@ -297,7 +315,7 @@ def _train(
     sampled = [range(shard + shard * shards % step, store.count, step) for shard in range(job.shards)]
     lowercase = job.lowercase is not False
     strip_accents = None
-    if lowercase and _stripped_share(Vocabulary([]), characters) > MAX_STRIPPED:
+    if lowercase and counts.stripped_share(Vocabulary([])) > MAX_STRIPPED:
         strip_accents = False  # such marks are vowels, tones or parts of letters
     with report.progress("training a vocabulary", len(sampled) + 1) as advance:
 

@@ -10,7 +10,6 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from io import BytesIO
 from pathlib import Path
 from typing import IO, NamedTuple, override
 
@@ -22,7 +21,7 @@ import xxhash
 from pipeline.core.limits import quoted
 from pipeline.core.startup import report_progress
 from pipeline.datasets.base import Options
-from pipeline.datasets.image_io import EncodedImages, unreadable
+from pipeline.datasets.image_io import EncodedImages, unreadable, upright
 from pipeline.datasets.vision.listing import WORDNET_ID, ClassLabels, Listing
 from pipeline.datasets.vision.row_group_cache import RowGroupCache
 from pipeline.errors import UserError, first_line
@@ -75,7 +74,7 @@ class _Labelling(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class ParquetImages(EncodedImages):
-    """The images of these row groups, which `shards` locates."""
+    """The images of these row groups, which `shards` locates. As in `datasets`, their EXIF tags turn them."""
 
     groups: Sequence[_RowGroup]
     shards: ShardShuffle
@@ -92,7 +91,7 @@ class ParquetImages(EncodedImages):
 
     @override
     def encoded(self, index: int) -> IO[bytes]:
-        return BytesIO(self.cache.row(*self._locate(index), self._read_group))
+        return upright(self.cache.row(*self._locate(index), self._read_group))
 
     def _read_group(self, number: int) -> list[bytes]:
         group = self.groups[number]

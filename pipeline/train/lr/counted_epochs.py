@@ -6,15 +6,17 @@ A copy of the scheduler is stepped through the start of the run. It evidently co
     it makes its last change, a decay, within as many steps as the run has epochs     MultiStepLR([30, 60])
     it soon falls below 1 % of its peak, and then dies away geometrically             StepLR(2, 0.1)
 
-Other cycles, and tails that fall slowly or stay level, may have been sized in updates.
+A geometric decay that falls below 1 % in the run's first half is refused too. Other cycles, and tails that fall slowly
+or stay level, may have been sized in updates.
 """
 
 import copy
+import math
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from torch.optim.lr_scheduler import CosineAnnealingLR, LRScheduler
+from torch.optim.lr_scheduler import CosineAnnealingLR, ExponentialLR, LRScheduler, StepLR
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
@@ -29,6 +31,7 @@ AT_ONCE = 20  # a collapse within 1/20 of the tried steps needs no further sign
 # Fractions of the peak rate:
 DECAYED = 0.8
 COLLAPSED = 0.0101  # two decays by 10 fall below it despite rounding
+BELOW_ONE_PER_CENT = 0.0099  # two decays by 10 do not fall below it
 DEAD = 1e-6
 
 
@@ -58,6 +61,12 @@ def check_counts_updates(parts: Sequence[Any], schedule: StepSchedule) -> None:
             f"{name} seems to count epochs, but fit steps it after each of the run's {schedule.total_updates} "
             f"updates, so {sign}; {remedy}"
         )
+    collapse = _geometric_collapse(parts, rates)
+    if 2 * collapse < schedule.total_updates:
+        raise UserError(
+            f"fit steps {name} after every update, so the learning rate would fall below 1 % of its peak after "
+            f"{collapse} of {schedule.total_updates} updates; {remedy}, or write it as a LambdaLR if that is intended"
+        )
     collapse = _first_lasting_step(rates, below=COLLAPSED * max(rates))
     if 2 * collapse < schedule.total_updates and 2 * collapse < steps:
         logger.warning(
@@ -80,6 +89,18 @@ def _sign_of_epochs(rates: Sequence[float], epochs: int, *, cosine_periods: Sequ
     if is_early and rates[2 * collapse] > 0 and rates[-1] <= DEAD * peak:
         return f"the learning rate would fall below 1 % of its peak after {collapse} updates"
     return ""
+
+
+def _geometric_collapse(parts: Sequence[Any], rates: Sequence[float]) -> float:
+    """Return the step at which a geometric decay falls below 1 % of the peak; infinity if there is none."""
+    decays = [part for part in parts if type(part) in (ExponentialLR, StepLR) and 0 < part.gamma < 1]
+    if not decays:
+        return math.inf
+    if decays[0] is parts[0]:  # this also holds beyond the tried steps
+        period: int = getattr(decays[0], "step_size", 1)
+        return period * math.ceil(math.log(BELOW_ONE_PER_CENT, decays[0].gamma))
+    collapse = _first_lasting_step(rates, below=BELOW_ONE_PER_CENT * max(rates))
+    return collapse if 2 * collapse < len(rates) else math.inf
 
 
 def _first_lasting_step(rates: Sequence[float], *, below: float) -> int:

@@ -332,6 +332,14 @@ def _outcome(trainer):
     return None, trainer.state.global_step
 
 
+class Shifted(list):
+    """Rows whose tokens are shifted at random."""
+
+    def __getitem__(self, index):
+        row = super().__getitem__(index)
+        return row | {"input_ids": torch.as_tensor(row["input_ids"]).roll(int(torch.randint(99, ()))).tolist()}
+
+
 def divided(run):
     """One trainer gets the data divided by rank, in several ways."""
     from datasets.distributed import split_dataset_by_node
@@ -348,6 +356,7 @@ def divided(run):
         "subset": torch.utils.data.Subset(rows, range(RANK, len(rows), WORLD_SIZE)),
         "unequal epochs": rows[: 8 * (RANK + 1)],
         "list": rows[RANK::WORLD_SIZE],
+        "mapped": table.shard(WORLD_SIZE, RANK).map(lambda row: row),
     }
     trainer = _classifier(run, rows)
     outcomes = {}
@@ -357,6 +366,9 @@ def divided(run):
     trainer.train_dataset = rows
     trainer._get_train_sampler = lambda data: torch.utils.data.DistributedSampler(data, WORLD_SIZE, RANK)
     outcomes["sampler"] = _outcome(trainer)
+    del trainer._get_train_sampler
+    trainer.train_dataset = Shifted(rows[RANK::WORLD_SIZE])
+    outcomes["random"] = _outcome(trainer)
     run.write(**outcomes)
 
 

@@ -2,9 +2,11 @@
 
 import shutil
 import tarfile
+from io import BytesIO
 
 import pytest
 import torch
+from PIL import ExifTags, Image
 from torchvision.models import resnet18
 from torchvision.transforms import v2
 
@@ -520,3 +522,20 @@ def test_the_resnet_preset_trains_without_validation_images(tmp_path, monkeypatc
     train_resnet.main()
     assert "continues without validation" in capsys.readouterr().out
     assert (tmp_path / "saved/step-00000001").is_dir()
+
+
+@pytest.mark.parametrize("form", [forms.parquet, forms.class_folders])
+def test_an_exif_tag_turns_images_from_parquet_but_not_from_folders(form, tmp_path):
+    def tagged(photo):
+        tags = Image.Exif()
+        tags[ExifTags.Base.Orientation] = 6
+        Image.open(BytesIO(photo.data)).convert("RGB").save(data := BytesIO(), "JPEG", exif=tags)
+        return photo._replace(data=data.getvalue())
+
+    photos = list(map(tagged, VAL))
+    form(tmp_path, TRAIN, photos)
+    images = datasets.load("imagenet", kind="images", data_dir=tmp_path).val.inputs.read
+    stored = [Image.open(BytesIO(photo.data)) for photo in photos]
+    expected = [image.rotate(-90, expand=True) if form is forms.parquet else image for image in stored]
+    found = [images(index) for index in range(len(photos))]
+    assert sorted(image.tobytes() for image in found) == sorted(image.tobytes() for image in expected)

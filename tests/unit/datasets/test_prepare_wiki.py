@@ -495,6 +495,7 @@ MARKED = {
     "Thai": "ฉันกินข้าวที่บ้าน",
     "Japanese": "でんしゃでパンをたべる",
     "Vietnamese": "Bạn bán cái bàn",
+    "Danish": "Universitetsbibliotekets hovedbygning ligger umiddelbart bagved botanikernes forskerpark på sydsiden",
 }
 
 
@@ -519,9 +520,7 @@ def test_a_trained_vocabulary_keeps_the_marks_that_spell_a_language(language, tm
 
 
 def test_a_trained_vocabulary_strips_rare_accents(tmp_path):
-    _, ids = prepare_sentence(
-        f"{TEXT} never ending streams of ordinary letters near the café", tmp_path, JOB_128, train_vocab=300
-    )
+    _, ids = prepare_sentence(f"{TEXT} {TEXT} {TEXT} near the café", tmp_path, JOB_128, train_vocab=300)
     assert AutoTokenizer.from_pretrained(tmp_path / "out").decode(ids).endswith("the cafe [SEP]")
 
 

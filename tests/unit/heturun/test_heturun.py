@@ -128,7 +128,9 @@ def test_every_key_of_a_cluster_file_is_read(tmp_path: Path) -> None:
 
 def test_a_hostfile_gives_the_hosts_and_its_first_is_the_chief(tmp_path: Path) -> None:
     path = tmp_path / "hostfile"
-    path.write_text("# note: new\n\nme@w1\tslots=8  # was: 4\r\n# w2 slots=1\n10.0.0.4 slots=2\n[fd00::8] slots=1\n")
+    path.write_text(
+        "# note: new\n\nme@w1\tslots=8  # was: 4\r\n# w2 slots=1\n10.0.0.4 slots=2 max_slots=4\n[fd00::8] slots=1\n"
+    )
     assert load_cluster(path).nodes == (
         Node(host="w1", user="me", workers=8, chief=True),
         Node(host="10.0.0.4", workers=2),

@@ -317,7 +317,7 @@ def test_compiled_stages_swap_weights_without_compiling_again(schedule: str, com
     executors, state, _ = trained(job)
     assert_equal(state, trained(replace(job, options=StageOptions()))[1], tolerance=1e-5)
     assert [e.stage.weights.versions for e in executors] == ([3, 2, 1] if schedule == "pipedream" else [1, 1, 1])
-    assert compiler["stats"]["unique_graphs"] == 3  # the 12 -> 16 layer, the 16 -> 16 layers, and the head
+    assert compiler["stats"]["unique_graphs"] == 4  # the 12 -> 16 layer, the 16 -> 16 layers, the head, the loss
     assert not compiler["graph_break"]
 
 
@@ -327,7 +327,7 @@ def test_deferred_batchnorm_compiles_once_without_graph_breaks(compiler: Any) ->
     job = resnet_job(1, "gpipe", compile=True, compile_backend="aot_eager", **options)
     _, state, _ = trained(job)
     assert_equal(state, model_tensors(trained(resnet_job(1, "gpipe", **options))[1]), tolerance=2e-3)
-    assert compiler["stats"]["unique_graphs"] == 9  # the stem, a head, and 7 kinds of blocks
+    assert compiler["stats"]["unique_graphs"] == 10  # the stem, a head, 7 kinds of blocks, and the loss
     assert not compiler["graph_break"]
 
 
@@ -341,7 +341,7 @@ def test_inductor_trains_with_stashed_weights(compiler: Any) -> None:
     run_stage(unsplit, 0, local_transports(1)[0])  # compiles, for which no stage should have to wait
     executors, state, _ = trained(compiled)
     assert [executor.stage.weights.versions for executor in executors] == [3, 2, 1]
-    assert compiler["stats"]["unique_graphs"] == 3 and compiler["inductor"] and not compiler["graph_break"]
+    assert compiler["stats"]["unique_graphs"] == 4 and compiler["inductor"] and not compiler["graph_break"]
     assert_equal(state, Unsplit(job).train_with_delays(), tolerance=1e-3)
     with pytest.raises(AssertionError):
         assert_equal(state, Unsplit(job).train(), tolerance=1e-2)

@@ -50,6 +50,18 @@ def test_a_scheduler_that_counts_epochs_is_refused_before_the_first_update(name,
     assert not rates
 
 
+@pytest.mark.parametrize("warms_up", [False, True])
+def test_a_geometric_decay_that_ends_in_the_first_half_is_refused(warms_up):
+    model, optimizer, scheduler, rates = scheduled("ExponentialLR", {"gamma": 1e-6 ** (1 / UPDATES)})
+    if warms_up:
+        scheduler = lr_scheduler.SequentialLR(
+            optimizer, [lr_scheduler.LinearLR(optimizer, total_iters=2), scheduler], [2]
+        )
+    with pytest.raises(UserError, match=rf"1 % of its peak after {11 + 2 * warms_up} of 32 updates.*as a LambdaLR"):
+        fit(model, optimizer, scheduler)
+    assert not rates
+
+
 @pytest.mark.parametrize(
     ("name", "arguments", "warns"),
     [
@@ -60,7 +72,9 @@ def test_a_scheduler_that_counts_epochs_is_refused_before_the_first_update(name,
         ("MultiStepLR", {"milestones": [16, 24]}, False),
         ("OneCycleLR", {"max_lr": 0.1, "total_steps": UPDATES}, False),
         ("LinearLR", {"total_iters": 2}, False),
-        ("ExponentialLR", {"gamma": 1e-6 ** (1 / UPDATES)}, True),
+        ("ExponentialLR", {"gamma": 1e-3 ** (1 / UPDATES)}, False),
+        ("StepLR", {"step_size": 6, "gamma": 0.1}, True),
+        ("LambdaLR", {"lr_lambda": lambda step: 1e-6 ** (step / UPDATES)}, True),
         ("LambdaLR", {"lr_lambda": lambda step: 1 / (1 + 30 * step)}, True),
     ],
 )
