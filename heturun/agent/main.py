@@ -211,12 +211,14 @@ class Agent:
         self.job_ended |= request.ranks is None and request.what in ("stop", "kill")
         if request.what == "signal":
             self._wait_for_abort()
+        # After a dropped ssh session, workers that save on SIGTERM would take it for a pre-emption.
+        is_orphaned = request.what == "signal" and self.held and os.getppid() != self.parent_pid
         grace_s = MPIRUN_GRACE_S if request.what == "signal" else GRACE_S
         for rank, child in self._living().items():
             if request.ranks is None or rank in request.ranks:
                 child.killed = child.killed or child.process.poll() is None
                 # Under --split, a handler would begin to overwrite a checkpoint, without the time to finish.
-                is_at_once = request.what == "kill" or self.program_rank is not None
+                is_at_once = request.what == "kill" or self.program_rank is not None or is_orphaned
                 child.signal(signal.SIGKILL if is_at_once else signal.SIGTERM)
                 child.kill_at = None if is_at_once else time.monotonic() + grace_s
 

@@ -29,6 +29,12 @@ NO_RENDEZVOUS_REMEDY = (
     "the program expects torchrun's variables; "
     "put --ddp before the command, or --trainer to let heturun train the model of a transformers Trainer"
 )
+# torch reuses its keys in the store, so a rank may read another's address in a process group that has ended.
+STALE_ADDRESS = re.compile(r"connectFullMesh failed.*(Connection refused|timed out connecting)", re.DOTALL)
+STALE_ADDRESS_REMEDY = (
+    "if the program has destroyed a process group and makes another, give each group a new port, in MASTER_PORT or "
+    "init_method='tcp://...'"
+)
 # The error of a script's own parser: argparse's, and that of transformers' HfArgumentParser.
 _UNKNOWN_ARGUMENTS = re.compile(r"(?:unrecognized arguments|not used by the HfArgumentParser): (.*)")
 

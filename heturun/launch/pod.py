@@ -46,7 +46,10 @@ USAGE_ERROR = 2
 SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
 PR_SET_PDEATHSIG = 1
 # Kubernetes replaces a pod only once it has ended, which an unreachable node never reports.
-DEAD_NODE_REMEDY = "if a pod stays Terminating on a dead node, taint that node with node.kubernetes.io/out-of-service"
+DEAD_NODE_REMEDY = (
+    "if a pod stays Terminating on a dead node, make sure that the node is off, and only then run kubectl taint nodes "
+    "NODE node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
+)
 
 
 class Event(NamedTuple):

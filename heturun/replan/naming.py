@@ -42,7 +42,7 @@ class StartAgain(Exception):
 
 
 def needs_naming(plan: ProcessPlan) -> bool:
-    """Return whether a command starts as a provisional job: this host has a worker, and the flags leave a doubt."""
+    """Return whether a command starts as a provisional job: its flags leave a doubt about its directory."""
     if not _has_namer(plan):
         return False
     script = plan.training_script
@@ -54,7 +54,7 @@ def needs_naming(plan: ProcessPlan) -> bool:
 
 
 def _has_namer(plan: ProcessPlan) -> bool:
-    return bool(own_node(plan).workers) and not is_switched_on(plan.env, TRIAL)
+    return any(node.workers for node in plan.cluster.nodes) and not is_switched_on(plan.env, TRIAL)
 
 
 def why_not_replanned(plan: ProcessPlan) -> str:
@@ -93,7 +93,7 @@ class Naming:
         if not _has_namer(self._first):
             return
         ranks = [process.rank for process in job.plan.on(own_node(self._first).host)]
-        if not ranks and not self._members.is_provisional:
+        if not ranks and own_node(self._first).workers and not self._members.is_provisional:
             return
         job.control.publish(NAMING_RANK, str(min(ranks, default=0)))
         if not self._is_open:

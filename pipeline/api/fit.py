@@ -24,6 +24,7 @@ from pipeline.frontend.earlier_jobs import abandon, end_earlier_jobs
 from pipeline.frontend.generation import Generation
 from pipeline.frontend.initial_weights import share_initial_weights
 from pipeline.frontend.job import chief_host, join_job, report_uncaught_errors
+from pipeline.frontend.kept_weights import KeptWeights
 from pipeline.frontend.options import Options, resolve_options
 from pipeline.frontend.own_module import set_up_module
 from pipeline.frontend.result import Result
@@ -162,7 +163,8 @@ def _join_and_fit(
     if resolved.flags.keys() & {"dry_run", "measure"}:
         raise SystemExit(0)
     if result._weights is not None and not settings.evaluate:
-        export_for_hosts(wanted_directory(), result.export, is_main=True)
+        result._rescue_before_refusal()
+        export_for_hosts(wanted_directory(), result._export, is_main=True)
     if settings.export is not None:
         result.export(settings.export)
     elif result.is_main and settings.is_elastic_on(world.num_pipelines) and _replaces_lost_rank(world):
@@ -251,6 +253,8 @@ def _run(
         parameters = flattened(dict(hooks.module.named_parameters(remove_duplicate=False)))
         weights = {name: tensor for name, tensor in hooks.own.items() if name in parameters or world.identity.threads}
         put_weights(hooks.module, weights)
+        if hooks.all is not None and (world.identity.threads or max(world.placement.depths) == 1):
+            hooks.kept.note_taken()
     return Result(
         steps=hooks.steps,
         val_losses=hooks.val_losses,
@@ -260,6 +264,7 @@ def _run(
         _model=model,
         _generation=hooks.generation,
         _processing_class=processing_class,
+        _kept=hooks.kept,
     )
 
 
@@ -296,6 +301,7 @@ class _FitHooks(RunHooks):
         self.own: Weights = {}
         self.all: Weights | None = None
         self.decisions: Decisions | None = None  # the plan's decisions; a dry run builds no worker
+        self.kept = KeptWeights()
         self.steps = 0
         self.val_losses: tuple[float, ...] = ()
         self.evaluated: dict[str, Any] = {}  # the fields of `Result` that follow from metrics
@@ -331,6 +337,7 @@ class _FitHooks(RunHooks):
     @override
     def finish(self, worker: FitLoop) -> None:
         self.steps = worker.step_schedule.updates_after(worker.batches)
+        self.kept = KeptWeights(recovery=worker.session.recovery_directory, are_saved=worker.settings.saves_state)
         validations = worker.collectives.from_last_stage(worker.log.curves()["validations"])
         self.val_losses = tuple(float(value) for _, value in validations)
         if worker.world.is_last_stage or not self._one_process:  # only last-stage threads have the predictions

@@ -53,12 +53,19 @@ from pipeline.checkpointing.frozen_weights import restore_frozen
 from pipeline.checkpointing.manifest import Manifest, from_text, to_text
 from pipeline.checkpointing.safetensors_writer import save_tensors
 from pipeline.checkpointing.value_migrations import migrate_checkpoint_values
+from pipeline.checkpointing.visibility import is_listed, wait_out_cache
 from pipeline.checkpointing.weight_files import Source
 from pipeline.cluster.json_collectives import gather_values
 from pipeline.cluster.snapshots.frozen import INDEX_SUFFIX, left_out_of
 from pipeline.cluster.snapshots.records import TENSOR_INDEX_SUFFIX, is_tensor_file
 from pipeline.cluster.snapshots.store import local_snapshot
-from pipeline.core.io.atomic_write import FileChecksum, atomic_replace, describe_write_error, file_checksum, write_bytes
+from pipeline.core.io.atomic_write import (
+    FileChecksum,
+    describe_write_error,
+    file_checksum,
+    replace_large_file,
+    write_bytes,
+)
 from pipeline.core.io.file_status import is_dir, is_file
 from pipeline.errors import CoordinatorLost, Fenced, PeerLost, TooFewReplicas, UntrustedMessage, UserError, first_line
 from pipeline.models.mapped.memory import is_mapped, trim_heap
@@ -391,7 +398,7 @@ def write_export(
     tensors = dict(weights)
     for alias, owner in ties.items():
         tensors[alias] = tensors[owner]
-    with atomic_replace(f"--export {path}", Path(path)) as unfinished:
+    with replace_large_file(f"--export {path}", Path(path)) as unfinished:
         save_tensors(tensors, unfinished, export_metadata(settings))
 
 
@@ -506,8 +513,15 @@ def _begin_together(
 
     def enter(path_on_first: Path) -> str:
         local_path = directory.absolute() / path_on_first.name
-        folder = local_path if is_dir(local_path) else path_on_first
-        _check_shared(folder, ranks)
+        paths = (local_path, path_on_first)
+        folder = wait_out_cache(
+            lambda: next(filter(is_dir, paths), None), lambda seen: seen is None and any(map(is_listed, paths))
+        )
+        if folder is None:
+            raise UserError(
+                f"host {socket.gethostname()} (stage {ranks.rank}) does not see the directory that stage 0 created; "
+                "put --checkpoint on a file system that all hosts share"
+            )
         on_folder(folder, ranks.rank)
         return str(folder)
 
@@ -522,14 +536,6 @@ def _begin_together(
         disk.clean_up(remove)
         raise
     return Path(folders[ranks.rank])
-
-
-def _check_shared(directory: Path, ranks: WriterGroup) -> None:
-    if not is_dir(directory):
-        raise UserError(
-            f"host {socket.gethostname()} (stage {ranks.rank}) does not see the directory that stage 0 created; "
-            "put --checkpoint on a file system that all hosts share"
-        )
 
 
 def _write_tensors(

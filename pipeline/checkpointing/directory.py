@@ -24,6 +24,7 @@ import secrets
 import shutil
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
@@ -173,8 +174,8 @@ def check_can_publish(directory: Path, option: str) -> None:
 
 def find_replaced(directory: Path, step: int, writer: Writer) -> tuple[Path, Manifest] | None:
     """Return the unvalidated checkpoint that a save of this step replaces, and its manifest."""
-    for newest in checkpoints(directory)[-1:]:
-        header = head_of(newest)
+    for name, header in list(_heads(directory).items())[-1:]:
+        newest = directory / name
         is_resumed = newest.name == writer.resumed or step == writer.snapshot_step
         has_same_weights = header.job == writer.job or is_resumed  # false after a roll-back
         if header.step == step and has_same_weights and run_of(newest) == writer.run and not writer.is_recovery:
@@ -213,23 +214,41 @@ def find_latest(directory: str | Path) -> Path | None:
 
 def checkpoints(directory: Path) -> list[Path]:
     """Return the complete checkpoints in a directory in the order of writing; format 1 checkpoints sort by step."""
+    return [directory / name for name in _heads(directory)]
+
+
+def _heads(directory: Path) -> dict[str, ManifestHeader]:
+    """Return the names of `checkpoints`, with their headers."""
     if not is_dir(directory):
-        return []
+        return {}
     entries = []
-    for path in directory.iterdir():
-        match = _NAME.fullmatch(path.name)
-        if match and is_file(path / VALUES_FILE):
-            step = int(match[1])
-            copy = int(match[2] or 1)
-            entries.append((head_of(path).number, step, copy, path))
-    return [path for *_, path in sorted(entries)]
+    for name in os.listdir(directory):
+        if match := _NAME.fullmatch(name):
+            with suppress(FileNotFoundError, NotADirectoryError):  # incomplete, or being removed
+                header = _head(f"{directory}/{name}/{VALUES_FILE}")
+                entries.append((header.number, int(match[1]), int(match[2] or 1), name, header))
+    return {name: header for *_, name, header in sorted(entries)}
+
+
+def _head(file: str) -> ManifestHeader:
+    status = os.stat(file)
+    try:
+        return _read_head(file, (status.st_ino, status.st_size, status.st_ctime_ns))
+    except OSError:  # unreadable: it belongs to no run
+        return head(b"")
+
+
+@lru_cache(maxsize=1 << 14)  # each save lists the directory several times, which may keep thousands of checkpoints
+def _read_head(file: str, version: tuple[int, ...]) -> ManifestHeader:
+    with open(file, "rb") as opened:
+        return head(opened.read(HEAD_BYTES))
 
 
 def find_step(directory: Path, step: int) -> Path | None:
     """Return the checkpoint of this step that was written last, or None. Recovery checkpoints do not count."""
-    for path in reversed(checkpoints(directory)):
-        if head_of(path).step == step and not is_recovery(path):
-            return path
+    for name, header in reversed(_heads(directory).items()):
+        if header.step == step and not is_recovery(directory / name):
+            return directory / name
     return None
 
 
@@ -269,8 +288,7 @@ def set_aside(checkpoint: Path, why: str = "damaged") -> Path:
 def head_of(checkpoint: Path) -> ManifestHeader:
     """Read a checkpoint's run, job, number and step, without its values."""
     try:
-        with open(checkpoint / VALUES_FILE, "rb") as file:
-            return head(file.read(HEAD_BYTES))
+        return _head(f"{checkpoint}/{VALUES_FILE}")
     except OSError:  # being removed, or unreadable: it belongs to no run
         return head(b"")
 
@@ -295,7 +313,7 @@ def replica_folders(directory: Path) -> list[Path]:
 
 
 def has_checkpoint_of(directory: Path, job: str) -> bool:
-    return any(head_of(path).job == job for path in checkpoints(directory))
+    return any(header.job == job for header in _heads(directory).values())
 
 
 def find_shared_checkpoint(per_replica: Path) -> Path | None:
@@ -335,7 +353,7 @@ def unfinished_replica_checkpoints(directory: Path, step: int, writer: Writer) -
 
 def next_number(directory: Path, writer: Writer | None = None) -> int:
     """Return the sequence number of `writer`'s next checkpoint; without a writer, the lowest that it can have."""
-    last_number = max((head_of(path).number for path in checkpoints(directory)), default=0)
+    last_number = max((header.number for header in _heads(directory).values()), default=0)
     if writer is not None and writer.is_recovery and writer.keep_every:
         return last_number + writer.keep_every  # a whole cycle, so that `keep_every` spares the same checkpoints
     return last_number + 1
@@ -348,8 +366,17 @@ def rotating_checkpoints(directory: Path, writer: Writer) -> list[Path]:
         best = find_step(directory, step)
         if best is not None:
             break
-    same_run = [path for path in checkpoints(directory) if run_of(path) == writer.run]
-    return [path for path in same_run if path != best and not _is_spared(path)]
+    unmarked = [directory / name for name in _of_run(directory, writer) if not _has(directory, name, SPARED)]
+    return [path for path in unmarked if path != best and not _is_spared(path)]
+
+
+def _of_run(directory: Path, writer: Writer) -> list[str]:
+    return [name for name, header in _heads(directory).items() if header.run == writer.run]
+
+
+def _has(directory: Path, checkpoint: str, mark: str) -> bool:
+    """Return whether a checkpoint certainly has a mark; this is several times faster than a `Path`."""
+    return os.access(f"{directory}/{checkpoint}/{mark}", os.F_OK)
 
 
 def remove(checkpoint: Path, writer: Writer) -> None:
@@ -411,18 +438,20 @@ def _write_pointer(directory: Path, name: str, writer: Writer) -> None:
 def _remove_recoveries(directory: Path, writer: Writer, *, but: str) -> None:
     """Remove the run's recovery checkpoints, except the spared ones, the one named `but`, and the latest."""
     latest = _read_pointer(directory)  # not `but`, if this writer was stalled
-    for old in checkpoints(directory):
-        is_needed = old.name == but or old == latest or _is_marked(old)
-        if is_recovery(old) and run_of(old) == writer.run and not is_needed:
+    for old in [directory / name for name in _of_run(directory, writer) if _has(directory, name, RECOVERY)]:
+        if old.name != but and old != latest and not _is_marked(old):
             remove(old, writer)
 
 
 def _rotate(directory: Path, writer: Writer, *, keep: int, but: str) -> None:
     """Remove the run's checkpoints, except the newest `keep`, the best, the spared ones and the one named `but`."""
-    counted = [path for path in checkpoints(directory) if run_of(path) == writer.run and not is_recovery(path)]
     rotating = rotating_checkpoints(directory, writer)
-    for old in counted[:-keep]:
-        if old.name != but and old in rotating:
+    if not rotating:
+        return
+    counted = [name for name in _of_run(directory, writer) if not _has(directory, name, RECOVERY)]
+    surplus = set(counted[:-keep]) - {but}
+    for old in rotating:
+        if old.name in surplus:
             remove(old, writer)
 
 

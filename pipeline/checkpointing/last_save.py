@@ -4,11 +4,21 @@ The workers report each checkpoint that they write or resume, and the launcher h
 """
 
 import os
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from pipeline.checkpointing.directory import TRAINER_STATE_DIRECTORY, VALUES_FILE, head_of, run_of
-from pipeline.cluster.launcher_client import EMERGENCY_SAVE, FIRST_STEP, OWN_LOOP, VALIDATES, LauncherClient
+from pipeline.cluster.exit_handler import control_channel
+from pipeline.cluster.launcher_client import (
+    EMERGENCY_SAVE,
+    EXPORTING,
+    FIRST_STEP,
+    OWN_LOOP,
+    RECOVERY_IN_OUT,
+    VALIDATES,
+    LauncherClient,
+)
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
 from pipeline.core.io.file_status import is_file
@@ -52,6 +62,27 @@ def report_save(world: World, save: Save) -> None:
 def report_emergency_save(world: World, allowed_s: float) -> None:
     """Ask the launcher not to end the job while this pipeline may still be saving."""
     _publish(world, EMERGENCY_SAVE, str(allowed_s))
+
+
+def report_recovery(world: World, advice: str) -> None:
+    """Tell the launcher where the recovery checkpoint of a run without --checkpoint is, and how to resume it."""
+    _publish(world, RECOVERY_IN_OUT, advice)
+
+
+@contextmanager
+def limited_export(allowed_s: float) -> Iterator[None]:
+    """Have the launcher end the job if the body takes longer. No other rank waits for an export, or would notice."""
+
+    def publish(value: str) -> None:
+        with suppress(OSError, EOFError):  # a job that has lost its launcher still saves
+            if (control := control_channel()) is not None:
+                control.publish(EXPORTING, value)
+
+    publish(str(allowed_s))
+    try:
+        yield
+    finally:
+        publish("")
 
 
 def report_resume(world: World, folder: str) -> None:

@@ -1,7 +1,8 @@
 """When a job writes a recovery checkpoint, which bounds the work that it can lose.
 
-Without --replan it is written after 30 minutes without a checkpoint (`train/loop/session.py`). Under --replan it
-holds a snapshot's state, so that this survives the loss of all hosts' disks, and `RecoveryClock` times it.
+Without --replan it is written after 30 minutes without a checkpoint (`train/loop/session.py`), and into --out if there
+is no --checkpoint (`train/saving/out_recovery.py`). Under --replan it holds a snapshot's state, so that this survives
+the loss of all hosts' disks, and `RecoveryClock` times it.
 
 A recovery checkpoint gets no sync point of its own where that would change the weights, as under PipeDream and the
 relaxed synchronisers. `directory.py` removes it when the run has a later checkpoint.

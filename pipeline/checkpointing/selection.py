@@ -48,8 +48,19 @@ def select_checkpoint(settings: Settings) -> Selection:
     """Return where a run with these settings resumes.
 
     Raises:
-        UserError: the run must continue in the --checkpoint directory, and all checkpoints there are damaged.
+        UserError: the run must continue in the --checkpoint directory, and all checkpoints there are damaged; or a
+            directory cannot be read.
     """
+    try:
+        return _select(settings)
+    except OSError as error:
+        raise UserError(
+            f"--resume: {error.filename or settings.resume_directory} cannot be read ({error.strerror}); "
+            "make it readable, or resume another directory"
+        ) from None
+
+
+def _select(settings: Settings) -> Selection:
     resume_dir = settings.resume_directory
     checkpoint_dir = settings.checkpoint
     if resume_dir is None or checkpoint_dir is None or settings.evaluate or local_snapshot(resume_dir):

@@ -9,22 +9,18 @@ import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from time import sleep
 from typing import Annotated, Any, NamedTuple
 
+from pipeline.checkpointing.visibility import CACHE_S, is_listed, wait_out_cache
 from pipeline.cluster.world import World
 from pipeline.core.agreement import Fold
 from pipeline.core.extra_arguments import COMPARES
 from pipeline.core.log import get_logger
 from pipeline.core.resume_rule import SHARED_DIRECTORY
-from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
 from pipeline.replicas.collectives import Collectives
 
 logger = get_logger(__name__)
-
-CACHE_S = 60  # by default, an NFS client remembers for up to this long that a directory is missing
-POLL_S = 2
 
 
 class _Sightings(NamedTuple):
@@ -32,12 +28,14 @@ class _Sightings(NamedTuple):
 
     Attributes:
         resumes: whether any rank knows that the job is set up to resume; only some are told of --max-restarts.
+        is_cached: whether a rank that does not see the marker finds it in a listing.
     """
 
     hosts_without: Annotated[frozenset[str], Fold.UNION] = frozenset()
     pipelines_with: Annotated[frozenset[int], Fold.UNION] = frozenset()
     pipelines_without: Annotated[frozenset[int], Fold.UNION] = frozenset()
     resumes: Annotated[bool, Fold.ANY] = False
+    is_cached: Annotated[bool, Fold.ANY] = False
 
     @property
     def splits_writer(self) -> bool:
@@ -79,6 +77,7 @@ def _look_for(
         own = _Sightings(pipelines_with=frozenset({world.pipeline}))
     else:
         own = _Sightings(frozenset({world.host}), pipelines_without=frozenset({world.pipeline}))
+        own = own._replace(is_cached=any(map(is_listed, markers)))
     own = own._replace(resumes=resumes or COMPARES in os.environ)
     return collectives.agree(own, if_cut_off=own)
 
@@ -91,7 +90,8 @@ def hosts_without(directory: str | None, collectives: Collectives) -> list[str]:
         name = collectives.broadcast_from_zero(own_name)
         hosts = None
         if not collectives.joined_late:
-            hosts = sorted(_look_for(name, [directory], collectives).hosts_without)
+            seen = wait_out_cache(lambda: _look_for(name, [directory], collectives), lambda seen: seen.is_cached)
+            hosts = sorted(seen.hosts_without)
         return list(collectives.broadcast_from_zero(hosts) or ())
 
 
@@ -121,23 +121,26 @@ def check_shared(
     world = collectives.world
     if not spans_hosts(world):
         return
+
+    def is_fatal(seen: _Sightings) -> bool:
+        return may_refuse and bool(seen.hosts_without) and ((stages_save and seen.splits_writer) or seen.resumes)
+
+    def announce_wait() -> None:
+        if is_main:
+            logger.info(f"waiting up to {CACHE_S} s for {directory} to become visible on all hosts")
+
     with _marker_in(directory if is_main else None) as own_name:
         main_host, main_directory, name = of_main([world.host, os.path.abspath(directory), own_name])
         if collectives.joined_late:
             return
-        for waited_s in range(0, CACHE_S + 2 * POLL_S, POLL_S):
-            if waited_s:
-                report_progress()
-                sleep(POLL_S)
-            seen = _look_for(name, [directory, main_directory], collectives, resumes=resumes)
-            if main_host in seen.hosts_without:  # the check of the output paths reports why it cannot write
-                return
-            cannot_save = stages_save and seen.splits_writer
-            is_fatal = may_refuse and bool(seen.hosts_without) and (cannot_save or seen.resumes)
-            if not is_fatal:
-                break
-            if is_main and not waited_s:
-                logger.info(f"waiting up to {CACHE_S} s for {directory} to become visible on all hosts")
+        seen = wait_out_cache(
+            lambda: _look_for(name, [directory, main_directory], collectives, resumes=resumes),
+            lambda seen: main_host not in seen.hosts_without and (seen.is_cached or is_fatal(seen)),
+            on_wait=announce_wait,
+        )
+    if main_host in seen.hosts_without:  # the check of the output paths reports why it cannot write
+        return
+    cannot_save = stages_save and seen.splits_writer
     if not seen.hosts_without:
         if is_main and world.control is not None:
             world.control.publish(SHARED_DIRECTORY, directory)
@@ -148,7 +151,7 @@ def check_shared(
         "checkpoints; use a directory on a file system that all hosts mount, or use heturun --replan, whose hosts copy "
         "their snapshots to each other"
     )
-    if is_fatal:
+    if is_fatal(seen):
         raise UserError(problem)
     if is_main:
         logger.warning(f"WARNING: {problem}")

@@ -477,9 +477,9 @@ class CheckpointStore:
             is_over_quota=self._quota_saves_left > 0 and not self._has_deleted_in_vain,
         )
 
-    def raise_if_failed(self, *other_failures: str, note: str = "") -> None:
-        """Raise one `UserError` for a missing last checkpoint and all non-empty `other_failures`, ending in `note`."""
-        failures = [text for text in (self.failure, *other_failures) if text]
+    def raise_if_failed(self, export_failure: str = "", *, note: str = "") -> None:
+        """Raise one `UserError` for a missing last checkpoint and a failed export, ending in `note`."""
+        failures = [text for text in (self.failure, export_failure) if text]
         if failures:
             details = "; ".join(failures)
             if note:

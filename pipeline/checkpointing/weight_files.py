@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -233,6 +233,9 @@ def _open_safetensors(path: Path) -> Source:
 
     def read(name: str) -> Tensor:
         try:
+            if file.get_slice(name).get_dtype() == "F4":  # safetensors 0.8 reads these only from a mapped file
+                mapped: Any = safe_open(path, framework="pt")
+                return cast(Tensor, mapped.get_tensor(name)).view(torch.uint8).clone().view(torch.float4_e2m1fn_x2)
             tensor: Tensor = file.get_tensor(name)
         except (SafetensorError, OSError) as error:
             raise UserError(f"--init {path}: {name} cannot be read ({error}); restore the file") from None

@@ -14,6 +14,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from types import TracebackType
 from typing import TYPE_CHECKING
 
 from pipeline.core.error_report import ErrorReport, find_gpu_error, report_of
@@ -54,6 +55,20 @@ _rescues: list[Callable[[], str | None]] = []  # holds at most one function
 def before_refusal(rescue: Callable[[], str | None]) -> None:
     """Register `rescue`, replacing any earlier one, to run if a `UserError` ends the script and extend its message."""
     _rescues[:] = [rescue]
+    if sys.excepthook is sys.__excepthook__:  # there is no launcher
+        sys.excepthook = _report_with_rescue
+
+
+def _report_with_rescue(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    if isinstance(error, UserError) and (note := _rescue()):
+        error.args = (f"{error}{note}",)
+    sys.__excepthook__(kind, error, trace)
+
+
+def _rescue() -> str:
+    """Run the registered rescue, and return what it adds to the refusal."""
+    note = _rescues.pop()() if _rescues else None
+    return "" if note is None else f"; {note}"
 
 
 @contextmanager
@@ -69,10 +84,7 @@ def report_failures(control: LauncherConnection | None = None) -> Iterator[None]
     try:
         yield
     except UserError as error:
-        line = one_line(error)
-        note = _rescues.pop()() if _rescues else None
-        if note is not None:
-            line += f"; {note}"
+        line = one_line(error) + _rescue()
         is_reported = report_user_error(line, control, error=report_of(error))
         _exit("" if is_reported else f"error: {line}\n", status=USER_STATUS)
     except UntrustedMessage as error:

@@ -31,6 +31,8 @@ CLOCK_SAMPLES = 8  # the sample with the shortest round trip is used
 
 STOPPED = "stopped"  # key: why the job must stop (too few pipelines are left)
 EMERGENCY_SAVE = "emergency save"  # key: a pipeline begins such a save; the seconds that it allows its disk
+RECOVERY_IN_OUT = "recovery in out"  # key: the newest such checkpoint, and how to resume it
+EXPORTING = "exporting"  # key: the seconds that the export which this process begins may take; "" once it has ended
 FIRST_STEP = "first step"  # key: this process has made its first step, so its start has succeeded
 VALIDATES = "validates"  # key: before its first step, this process begins the validation that its checkpoint lacks
 STEP = "step"  # key: the step of the job that a pipeline has just made

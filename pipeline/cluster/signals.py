@@ -16,7 +16,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from math import ceil, inf
-from time import monotonic
+from time import monotonic, sleep
 from types import FrameType
 from typing import Any
 
@@ -27,6 +27,7 @@ from pipeline.errors import Preempted
 
 PREEMPTION_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
 AFTER_FAILURE_S = 1.0  # what is left of the grace period once a peer has failed
+ARRIVAL_S = 2.0  # the longest time between a scheduler's signals to the processes of one job
 TRAINING_SHARE = 0.5  # fraction of the grace period for the updates under way; the rest is for saving
 SAVES_VARIABLE = "HETURUN_SAVES"  # set for a helper that a worker starts: the job saves on a signal
 
@@ -51,6 +52,7 @@ class SignalWatch:
     """
 
     def __init__(self, grace_s: float = 0.0, control: LauncherClient | None = None) -> None:
+        self.deferred: list[Callable[[], object]] = []  # installs the watch at `begin_training`
         self.number = 0
         self.whole_job = False
         self.is_drain = False
@@ -66,6 +68,8 @@ class SignalWatch:
     def begin_training(self) -> None:
         """From now on, a signal gets the grace period. Before this call it ends the process: nothing needs saving."""
         self.is_training = True
+        with suppress(IndexError):  # workers that are threads share the watch
+            self.deferred.pop()()
         self.publish(SAVES, f"{self._grace_s:g}")
 
     def allow_save(self, save_s: float) -> None:
@@ -204,17 +208,32 @@ def current_watch() -> SignalWatch:
     return _watches[-1] if _watches else SignalWatch()
 
 
+def has_own_handlers() -> bool:
+    """Return whether the program catches the pre-emption signals itself."""
+    return any(callable(signal.getsignal(number)) for number in PREEMPTION_SIGNALS)
+
+
+def is_signalled_soon() -> bool:
+    """Return whether this process is asked to save, now or in a moment: a scheduler may signal its children first."""
+    watch = current_watch()
+    deadline = monotonic() + ARRIVAL_S
+    while watch.is_training and not watch.number and monotonic() < deadline:
+        sleep(0.02)
+    return bool(watch.number)
+
+
 def helper_environment() -> dict[str, str]:
     """Return the variables for a coordinator or server that this process starts."""
     return {SAVES_VARIABLE: "1"} if _watches else {}
 
 
 @contextmanager
-def saving_on_signals(grace_s: float, control: object) -> Iterator[None]:
+def saving_on_signals(grace_s: float, control: object, *, is_deferred: bool = False) -> Iterator[None]:
     """Install a `SignalWatch` for the body, which trains with checkpoints.
 
     Args:
         control: the connection to the launcher, if any.
+        is_deferred: whether signals keep their usual effect on this process until `SignalWatch.begin_training`.
 
     Raises:
         Preempted: the body has stopped on a signal, or has finished after one.
@@ -225,11 +244,16 @@ def saving_on_signals(grace_s: float, control: object) -> Iterator[None]:
         os.register_at_fork(after_in_child=_shield_fork)
     _watches.append(watch)
     try:
-        with watch.installed():
+        with ExitStack() as stack:
+            if is_deferred:
+                watch.deferred.append(lambda: stack.enter_context(watch.installed()))
+            else:
+                stack.enter_context(watch.installed())
             yield
         if watch.number:
             raise Preempted(watch.number, whole_job=watch.whole_job)
-        watch.publish(SAVES, "")
+        if not watch.deferred:
+            watch.publish(SAVES, "")
     except Preempted as stop:
         atexit.register(_ignore_repeats)
         if stop.whole_job:

@@ -1,11 +1,12 @@
 """Put an export into a directory. Another model's files, which a loader might prefer, move to previous-N/ there."""
 
+import glob
 import json
+import os
 import re
 import shutil
 from collections.abc import Collection
 from contextlib import suppress
-from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -82,6 +83,20 @@ def replace_export(source: Path, target: Path, *, init: str | None = None) -> No
     for name in leftovers:
         with suppress(FileNotFoundError):  # another host may be writing the same export
             (target / name).rename(previous / name)
+    if leftovers:
+        _remove_superseded(previous)
+
+
+def _remove_superseded(previous: Path) -> None:
+    """Of the directories that were set aside with the same file names, keep the first and this newest one.
+
+    Those in between hold exports that would have been replaced, had another kind of export not displaced them.
+    """
+    with suppress(OSError):
+        names = set(os.listdir(previous))
+        alike = [path for _, path in _numbered(previous.parent) if set(os.listdir(path)) == names]
+        for path in alike[1:-1]:
+            shutil.rmtree(path)
 
 
 def make_directory_of(file: Path) -> None:
@@ -94,8 +109,14 @@ def make_directory_of(file: Path) -> None:
 
 
 def _unused_subdirectory(directory: Path, prefix: str = "") -> Path:
-    paths = (directory / f"{prefix}previous-{number}" for number in count(1))
-    return next(path for path in paths if not exists(path))
+    last = max((number for number, _ in _numbered(directory, prefix)), default=0)
+    return directory / f"{prefix}previous-{last + 1}"
+
+
+def _numbered(directory: Path, prefix: str = "") -> list[tuple[int, Path]]:
+    """Return the entries previous-N of a directory, in the order of N."""
+    numbers = {path: path.name.rpartition("-")[2] for path in directory.glob(f"{glob.escape(prefix)}previous-*")}
+    return sorted((int(number), path) for path, number in numbers.items() if number.isdecimal())
 
 
 def _report_set_aside(names: Collection[Path], previous: Path) -> None:

@@ -13,10 +13,9 @@ import copy
 import inspect
 import json
 import os
-import secrets
 import shutil
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -28,7 +27,14 @@ from torch import Tensor, nn
 from pipeline.checkpointing.export_metadata import METADATA, transformers_config, write_config
 from pipeline.checkpointing.safetensors_writer import save_tensors
 from pipeline.core import patches
-from pipeline.core.io.atomic_write import atomic_replace, describe_write_error, fsync_directory
+from pipeline.core.io.atomic_write import (
+    WriteFailed,
+    describe_write_error,
+    fsync_directory,
+    remove_leftovers,
+    replace_large_file,
+    scratch_path,
+)
 from pipeline.core.io.file_status import exists, is_dir, is_file
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError, type_and_message
@@ -262,7 +268,7 @@ def write_file(state: Mapping[str, Tensor], target: Path, metadata: Mapping[str,
         if not isinstance(value, Tensor):
             raise UserError(f"safetensors can store only tensors, and {name} is not one; use torch.save")
         tensors[name] = dequantised(value.detach()).cpu()
-    with atomic_replace(f"export to {target}", target) as unfinished:
+    with replace_large_file(f"export to {target}", target) as unfinished:
         save_tensors(tensors, unfinished, metadata)
     return target
 
@@ -272,30 +278,34 @@ def write_directory(
 ) -> Path:
     """Save into a temporary directory and rename it. Files of the same names are replaced, and no others."""
     if exists(target) and not is_dir(target) and not is_exported_file(target):
-        raise UserError(f"export to {target}: that is a file, and this model is saved as a directory; use another path")
+        raise WriteFailed(
+            f"export to {target}: that is a file, and this model is saved as a directory; use another path"
+        )
     parent = target if is_dir(target) else target.parent
-    unfinished = parent / f".{target.name}.tmp-{secrets.token_hex(8)}"
-    try:
-        unfinished.mkdir(parents=True)
-        save(unfinished)
-        if processing_class not in (None, False):
-            save_processing_class(processing_class, unfinished)
-        _follow_umask(unfinished)
-        for file in filter(Path.is_file, unfinished.rglob("*")):
-            with open(file, "rb") as opened:
-                os.fsync(opened.fileno())
-        if is_file(target):
-            make_directory_of(target)
-        if is_dir(target):
-            replace_export(unfinished, target, init=init)
-        else:
-            target.unlink(missing_ok=True)  # a broken link
-            unfinished.rename(target)
-        fsync_directory(unfinished.parent)
-    except (OSError, SafetensorError) as error:
-        raise UserError(f"export to {target}: cannot be written ({describe_write_error(error, target)})") from None
-    finally:
-        shutil.rmtree(unfinished, ignore_errors=True)
+    with ExitStack() as stack:
+        try:
+            unfinished = stack.enter_context(scratch_path(parent, target.name))
+            remove_leftovers(target.parent, target.name)  # from before the directory existed
+            unfinished.mkdir()
+            save(unfinished)
+            if processing_class not in (None, False):
+                save_processing_class(processing_class, unfinished)
+            _follow_umask(unfinished)
+            for file in filter(Path.is_file, unfinished.rglob("*")):
+                with open(file, "rb") as opened:
+                    os.fsync(opened.fileno())
+            if is_file(target):
+                make_directory_of(target)
+            if is_dir(target):
+                replace_export(unfinished, target, init=init)
+            else:
+                target.unlink(missing_ok=True)  # a broken link
+                unfinished.rename(target)
+            fsync_directory(parent)
+        except (OSError, SafetensorError) as error:
+            raise WriteFailed(
+                f"export to {target}: cannot be written ({describe_write_error(error, target)})"
+            ) from None
     return target
 
 

@@ -3,6 +3,7 @@
 import os
 import socket
 import sys
+import traceback
 from collections.abc import Mapping
 from contextlib import redirect_stderr
 from pathlib import Path
@@ -65,6 +66,8 @@ def join_job(options: Options, *, amp_source: str = "keyword", wrapper: Distribu
         UserError: the options disagree with the processes that were started.
     """
     report_uncaught_errors()
+    if amp_source != "trainer":  # a Trainer may be built outside the guard
+        check_main_guard()
     identity = _identity()
     settings = options.settings
     directory = _script_directory()
@@ -101,6 +104,16 @@ def join_job(options: Options, *, amp_source: str = "keyword", wrapper: Distribu
         if world.launcher == "mpirun" and not settings.dry_run:  # the start-up progress can only be kept in the store
             world.open_store(None)
     return world
+
+
+def check_main_guard() -> None:
+    """Raise `UserError` in a process that multiprocessing has started, while it imports the script."""
+    for frame, _ in traceback.walk_stack(None):
+        if frame.f_globals.get("__name__") == "__mp_main__" and frame.f_code.co_name == "<module>":
+            raise UserError(
+                f"a new process, such as a data loader's, imports {Path(frame.f_code.co_filename).name} and would "
+                'train a second time; put the training under if __name__ == "__main__":'
+            )
 
 
 def _has_group_of_a_job() -> bool:

@@ -124,7 +124,7 @@ def _domain(entry: Node, count: LabelCount | None, numbers: set[int], *, is_mask
     assert value is not None
     if value.dtype is torch.bool:
         return torch.tensor([False, True], device="cpu")
-    seen = value.unique()
+    seen = torch.unique(value)
     seen = torch.cat([seen[:4], seen[-2:]]).tolist()
     is_counted = count is not None and count.key == entry.key
     if value.is_floating_point():
@@ -174,7 +174,7 @@ def _replay(node: Node, entries: Mapping[Node, Tensor]) -> Tensor:
     args = [value_of(node.arguments[argument.name]) for argument in schema if not argument.kwarg_only]
     kwargs = {argument.name: value_of(node.arguments[argument.name]) for argument in schema if argument.kwarg_only}
     result = node.op(*args, **kwargs)
-    return result if isinstance(result, Tensor) else result[node.output]  # type: ignore[no-any-return]
+    return result if isinstance(result, Tensor) else result[node.output]
 
 
 def vanishes(node: Node, count: LabelCount) -> bool:

@@ -441,7 +441,7 @@ class _Analysis:
             return _Total(frozenset([Term.GIVEN]))
         if factor.power is not None and not factor.is_given:
             power = -factor.power if divides else factor.power
-            if (terms, power) in (({Term.SUM}, -1), ({Term.SAMPLES}, 1)):
+            if (terms == {Term.SUM} and power == -1) or (terms == {Term.SAMPLES} and power == 1):
                 return _Total(frozenset([Term.SAMPLES if power < 0 else Term.SUM]))
         self._note("is scaled by a number that depends on the batch")
         return _OTHER

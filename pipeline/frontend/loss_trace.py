@@ -136,12 +136,13 @@ class LossTrace:
             if memory is None:
                 return Node(OPAQUE, torch.Size(), is_of_batch=True, is_of_library=False)
             view = _view_of(tensor)
+            seen = 0
             if view in memory.views:
                 node, seen = memory.views[view]
             elif any(other.is_of_batch for other, _ in memory.views.values()):
-                node, seen = Node(OPAQUE, tensor.shape, is_of_batch=True, is_of_library=False), 0
+                node = Node(OPAQUE, tensor.shape, is_of_batch=True, is_of_library=False)
             else:
-                node, seen = Node(CONSTANT, tensor.shape), 0
+                node = Node(CONSTANT, tensor.shape)
                 node.value = tensor if tensor.dim() < 2 and tensor.numel() <= MAX_KEPT_ELEMENTS else None
             for write in memory.writes[seen:]:
                 node = _derived(WRITE, tensor.shape, {"self": node, "other": write}, is_of_library=True)
@@ -300,6 +301,7 @@ class _Read:
         read.trace = trace
         return read
 
+    @override
     def __reduce__(self) -> tuple[Any, ...]:
         number = _plain(self)
         return type(number), (number,)

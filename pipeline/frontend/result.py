@@ -2,28 +2,36 @@
 
 import os
 import socket
+import weakref
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import count
 from pathlib import Path
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
+from pipeline.checkpointing.disk import SLOWEST_BYTES_PER_S
+from pipeline.checkpointing.last_save import limited_export
+from pipeline.cluster.exit_handler import before_refusal
+from pipeline.core.io.atomic_write import WriteFailed
 from pipeline.core.log import get_logger
+from pipeline.core.progress import USERS_CODE_TIMEOUTS
 from pipeline.errors import UserError, type_and_message
 from pipeline.export.adapter_files import adapter_configs, exports_adapters_alone
 from pipeline.export.final_weights import IS_NONE, ORIGIN, LeftOutWeights, with_wrappers
 from pipeline.export.formats import export_model, export_path, whole_model
 from pipeline.export.model_files import checked_processing_class
 from pipeline.frontend.generation import Generation
+from pipeline.frontend.kept_weights import KeptWeights
 from pipeline.models.layered import LayeredModel, owner_of
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.units import named_state
 from pipeline.models.shared import with_all_ties
 from pipeline.settings import Settings
 from pipeline.stage.state_dict import unpacked
+from pipeline.train.run import deadline
 
 logger = get_logger(__name__)
 
@@ -56,6 +64,7 @@ class Result:
     _model: nn.Module | LayeredModel = field(repr=False)
     _generation: Generation | None = field(default=None, repr=False)
     _processing_class: Any = field(default=None, repr=False)
+    _kept: KeptWeights = field(default_factory=KeptWeights, repr=False)
     _unset: dict[str, Any] = field(default_factory=dict, init=False, repr=False)
     _left_out: LeftOutWeights = field(init=False, repr=False)
 
@@ -79,6 +88,7 @@ class Result:
         """
         if self._weights is None:
             return None
+        self._kept.note_taken()
         return _with_tied_names(self._module, self._distinct_weights)
 
     @cached_property
@@ -105,6 +115,7 @@ class Result:
         """
         if self._weights is None:
             return None
+        self._kept.note_taken()
         return whole_model(self._model, {**self._distinct_weights, **self._unset})
 
     def generate(self, *args: Any, **kwargs: Any) -> Any:
@@ -130,17 +141,47 @@ class Result:
 
         Raises:
             UserError: the path cannot be written, the weights are NaN, or an adapter cannot be merged. That adapter is
-                then exported unmerged, next to the path.
+                then exported unmerged, next to the path. If nothing can be written there, the message names a copy in
+                a temporary directory.
         """
         processor = checked_processing_class(processing_class)
-        if processor is None:
-            processor = self._processing_class
         if self._weights is None:
             return None
+        target = export_path(path)
+        try:
+            written = self._export(target, processor, merge=merge)
+        except WriteFailed as error:
+            raise UserError(f"{error}; {self._rescue()}") from None
+        self._kept.note_export()
+        return written
+
+    def _export(self, target: str | Path, processor: Any = None, *, merge: bool = False) -> Path:
         write = self._write_merged if merge else self._write
-        written = write(export_path(path), processor)
+        with limited_export(self._export_s * (USERS_CODE_TIMEOUTS if merge else 1)):
+            written = write(Path(target), self._processing_class if processor is None else processor)
         logger.info("exported %s on %s", written, os.environ.get("HETURUN_HOST") or socket.gethostname())
         return written
+
+    @property
+    def _export_s(self) -> float:
+        """How long writing the model may take on a slow disk."""
+        tensors = self._module.parameters() if isinstance(self._module, nn.Module) else (self._weights or {}).values()
+        size_bytes = sum(tensor.numel() * tensor.element_size() for tensor in tensors if isinstance(tensor, Tensor))
+        return 2 * deadline(self.settings) + size_bytes / SLOWEST_BYTES_PER_S
+
+    def _rescue(self) -> str:
+        processor = False if self._processing_class is None else self._processing_class
+        return self._kept.rescue(partial(self._write, processor=processor))
+
+    def _rescue_before_refusal(self) -> None:
+        """Rescue the weights if a `UserError` ends the script before they are saved. This keeps no memory alive."""
+        reference = weakref.ref(self)
+
+        def rescue() -> str | None:
+            result = reference()
+            return None if result is None or result._kept.are_saved else result._rescue()
+
+        before_refusal(rescue)
 
     @property
     def _module(self) -> nn.Module | LayeredModel:
@@ -169,6 +210,7 @@ class Result:
         except Exception as error:  # the error ends the script, which may hold the only copy of the weights
             reason = str(error) if isinstance(error, UserError) else f"merging failed ({type_and_message(error)})"
             unmerged = self._write(_unmerged_path(target), processor)
+            self._kept.are_saved = True
             raise UserError(f"{reason}; the result is exported unmerged, to {unmerged}") from error
 
 

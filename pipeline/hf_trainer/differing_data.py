@@ -44,6 +44,7 @@ logger = get_logger(__name__)
 READ_SAMPLES = 10_000
 READ_S = 10.0
 REREAD_SAMPLES = 16
+FIRST_SAMPLES = 4  # read however long that takes
 STRIDED_INDICES = 16  # number of indices that are inspected to recognise a shard of every n-th row
 SEED_REMEDY = (
     "call transformers.set_seed before the data are created, split or shuffled, and do not divide them by RANK"
@@ -126,21 +127,22 @@ class TrainingData:
         options = replace(options, timeout_s=options.timeout_s + READ_S)
         attempt = current_attempt(os.environ)
         is_new = not self._trainer.state.global_step and not (attempt and attempt.is_relaunch)
-        samples: dict[str, Any] = read_aside(options, partial(_describe_samples, options.dataset))
+        samples: dict[str, Any] = read_aside(options, partial(describe_samples, options.dataset))
         return samples | {"rank_read": rank_read() if is_new else None}
 
 
-def _describe_samples(dataset: Any) -> dict[str, Any]:
+def describe_samples(dataset: Any, most: int = READ_SAMPLES, within_s: float = READ_S) -> dict[str, Any]:
+    """Read the first samples of a data set; see `TrainingData.describe_samples`."""
     digests: list[int] = []
     spread: list[int] = []
     is_complete = False
     is_repeatable = False
     is_stream = isinstance(dataset, IterableDataset)
-    deadline = time.monotonic() + READ_S
+    deadline = time.monotonic() + within_s
     try:
         with seeded(0), as_one_process() if is_stream else nullcontext():
             for sample in _samples_of(dataset):
-                if len(digests) == READ_SAMPLES or time.monotonic() > deadline:
+                if len(digests) == most or (len(digests) >= FIRST_SAMPLES and time.monotonic() > deadline):
                     break
                 digests.append(_digest_of(sample))
             else:
@@ -156,6 +158,7 @@ def _describe_samples(dataset: Any) -> dict[str, Any]:
     by_index = digest([digests, spread])
     return {
         "digests": sorted(digests),
+        "first": digests[:FIRST_SAMPLES],
         "is_complete": is_complete,
         "is_repeatable": is_repeatable,
         "by_index": by_index,

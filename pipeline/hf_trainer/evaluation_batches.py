@@ -10,6 +10,7 @@ from accelerate.state import GradientState
 from transformers.trainer_pt_utils import find_batch_size
 
 from pipeline.hf_trainer.exchange import digest
+from pipeline.hf_trainer.loader_processes import until_the_vote
 from pipeline.hf_trainer.row_reading import has_stream
 from pipeline.stepped.batch_group import BatchGroup
 
@@ -51,7 +52,7 @@ class EvaluationBatches(DataLoaderStateMixin):  # type: ignore[misc]
         return len(self._loader)
 
     def __iter__(self) -> Iterator[Any]:
-        own_batches = iter(self._loader)
+        own_batches = until_the_vote(self._loader)
         batch = None
         while True:
             own_batch = next(own_batches, None)

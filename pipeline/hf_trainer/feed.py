@@ -184,8 +184,12 @@ class Feed:
             return
         requests = [share.request for share in self._shares]
         reads = [(request.read_s, len(request.rows)) for request in requests if request.read_s and request.rows]
-        processes = getattr(self._global_loader, "num_workers", 0)
-        self._jobs.running.note_loading(waited_s, reads, processes=processes)
+        self._jobs.running.note_loading(waited_s, reads, processes=self.loader_processes)
+
+    @property
+    def loader_processes(self) -> int:
+        loader = self._trainer.callback_handler.train_dataloader
+        return int(getattr(getattr(loader, "base_dataloader", loader), "num_workers", 0))
 
     def _take(self, inputs: Any, request: Request) -> Any:
         inputs = self._placed(inputs)

@@ -1,11 +1,13 @@
 """The batch and the loss by which the hosts of a job under --replan compare what their Trainers compute."""
 
 import copy
+import sys
 from collections.abc import Callable, Sized
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
 from itertools import islice
+from pathlib import Path
 from typing import Any, TypeVar
 
 from torch import Tensor, nn
@@ -13,6 +15,8 @@ from torch.utils.data import IterableDataset
 
 from pipeline.hf_trainer.batches import microbatch
 from pipeline.hf_trainer.checks import is_overridden
+from pipeline.hf_trainer.differing_data import describe_samples
+from pipeline.hf_trainer.exchange import digest
 from pipeline.hf_trainer.loader_processes import options_of_arguments, options_of_loader, read_aside
 from pipeline.hf_trainer.loss import TrainerLoss
 from pipeline.loading.loader_options import LoaderOptions
@@ -24,6 +28,9 @@ from pipeline.replan.computation import Computation, ModuleForward, describe_com
 from pipeline.train.attempts.job_identity import COMPARED_SAMPLES
 
 T = TypeVar("T")
+
+STREAM_SAMPLES = 1000  # the most that are read to recognise a stream, within the seconds below
+STREAM_S = 1.0
 
 
 class TrainerLoaders:
@@ -40,6 +47,19 @@ class TrainerLoaders:
     def read(self, data: Any, read: Callable[[], T], *, is_training: bool) -> T:
         """Return the result of a function that reads samples of `data`."""
         return read_aside(self._options_for(data, is_training=is_training), read)
+
+    def describe_stream(self) -> dict[str, Any] | None:
+        """Return digests of the training stream's "first" samples, of "all" if they are few, and of the "program"."""
+        data = self._trainer.train_dataset
+        if not isinstance(data, IterableDataset):
+            return None
+        samples = self.read(data, partial(describe_samples, data, STREAM_SAMPLES, STREAM_S), is_training=True)
+        if not samples["first"]:
+            return None
+        script = Path(sys.argv[0])
+        program = digest([sys.argv[1:], script.read_bytes().hex() if script.is_file() else ""])
+        whole = digest(samples["digests"]) if samples["is_repeatable"] else None
+        return {"first": samples["first"], "all": whole, "program": program}
 
     def _options_for(self, data: Any, *, is_training: bool) -> LoaderOptions:
         trainer = self._trainer

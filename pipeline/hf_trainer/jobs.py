@@ -12,7 +12,7 @@ from pipeline.cluster.world import World
 from pipeline.core import patches
 from pipeline.core.log import logging_rank
 from pipeline.errors import UserError
-from pipeline.frontend.job import join_job
+from pipeline.frontend.job import check_main_guard, join_job
 from pipeline.frontend.options import resolve_options
 from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer import checks
@@ -87,6 +87,8 @@ class Jobs:
     def current(self) -> TrainerJob:
         """Return the job of the current model and optimiser. Until a job starts, it is rebuilt from the arguments."""
         trainer = self._trainer
+        if not self.is_started:
+            check_main_guard()
         self.identify()
         if not self.is_started:
             if self.world.has_connected:  # the connection belongs to a job that has ended, or was refused

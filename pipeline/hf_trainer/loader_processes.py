@@ -4,14 +4,18 @@ Where a loader has processes, the training process reads no sample; see `loading
 """
 
 import multiprocessing
-from collections.abc import Callable
+import signal
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, replace
-from typing import Any
+from itertools import cycle
+from threading import current_thread, main_thread
+from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+from pipeline.cluster.signals import is_signalled_soon
 from pipeline.core.hidden_rank import RankHidingInit, hide_rank_from
 from pipeline.frontend.options import resolve_options
 from pipeline.hf_trainer.checks import options_of
@@ -49,6 +53,44 @@ def hide_rank_in_loader(loader: Any) -> None:
     base = getattr(loader, "base_dataloader", loader)
     if isinstance(base, DataLoader) and base.num_workers:
         base.worker_init_fn = _hiding_rank(base.dataset, base.worker_init_fn)
+
+
+class _OnChildsEnd(NamedTuple):
+    """A handler of SIGCHLD around torch's, which raises wherever the program is when a loader's process dies."""
+
+    torchs: Callable[..., object]
+
+    def __call__(self, *signal_and_frame: Any) -> None:
+        try:
+            self.torchs(*signal_and_frame)
+        except RuntimeError:
+            if not is_signalled_soon():
+                raise
+
+
+def outlast_loaders() -> None:
+    """Keep the death of a loader's process from interrupting the save after a signal. Call it once one has started."""
+    handler = signal.getsignal(signal.SIGCHLD)
+    if callable(handler) and not isinstance(handler, _OnChildsEnd) and current_thread() is main_thread():
+        signal.signal(signal.SIGCHLD, _OnChildsEnd(handler))
+
+
+def until_the_vote(loader: Iterable[Any]) -> Iterator[Any]:
+    """Start an evaluation's loader. If a signal ends its processes, repeat its last batch: the next vote stops all."""
+    batches = iter(loader)
+
+    def read() -> Iterator[Any]:
+        last = []
+        try:
+            for batch in batches:
+                last = [batch]
+                yield batch
+        except Exception:
+            if not last or not is_signalled_soon():
+                raise
+            yield from cycle(last)
+
+    return read()
 
 
 def begin_earlier_passes(loader: Any, epochs: int, device: torch.device) -> None:

@@ -32,7 +32,7 @@ from pipeline.hf_trainer.evaluation_batches import EvaluationBatches
 from pipeline.hf_trainer.evaluation_steps import owners_of_attributes
 from pipeline.hf_trainer.exchange import digest
 from pipeline.hf_trainer.job import TrainerJob
-from pipeline.hf_trainer.loader_processes import WorkerInit, options_of_loader
+from pipeline.hf_trainer.loader_processes import WorkerInit, options_of_loader, until_the_vote
 from pipeline.hf_trainer.row_reading import (
     Request,
     Requests,
@@ -224,7 +224,7 @@ class SharedEvaluation(DataLoaderStateMixin):  # type: ignore[misc]
         readers = self._readers()
         try:
             readers.side.start()
-            loaded = iter(readers.loader)  # the loader's processes read while the compared samples are read
+            loaded = until_the_vote(readers.loader)  # its processes read while the compared samples are read
             samples = [index for indices in self._indices for index in indices]
             digests = readers.side.call(RowReader.digests, readers.reader, spread_over(samples))
         finally:

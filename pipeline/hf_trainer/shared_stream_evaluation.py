@@ -16,7 +16,7 @@ from transformers.trainer_pt_utils import find_batch_size
 
 from pipeline.hf_trainer.evaluation_batches import EvaluationBatches, remainder_of_stream
 from pipeline.hf_trainer.kept_samples import sealed
-from pipeline.hf_trainer.loader_processes import options_of_loader
+from pipeline.hf_trainer.loader_processes import options_of_loader, until_the_vote
 from pipeline.hf_trainer.row_reading import (
     Request,
     checksum_of_order,
@@ -69,7 +69,7 @@ class SharedStreamEvaluation(SharedEvaluation):
         loader = self._own_loader()
         collator: _TakingTurns = collate_of(loader)
         collator.begin(self._loading_seed, self._job.batch_sizes)
-        loaded = iter(loader)
+        loaded = until_the_vote(loader)
 
         ahead: list[Loaded] = []  # a round's batches, and the one after them
         problem = self._known_problem()

@@ -28,7 +28,7 @@ from pipeline.core.log import logging_rank
 from pipeline.core.named_directory import name_output_dir
 from pipeline.core.tested_versions import warn_if_untested
 from pipeline.errors import UserError
-from pipeline.frontend.job import report_uncaught_errors
+from pipeline.frontend.job import check_main_guard, report_uncaught_errors
 from pipeline.hf_trainer import checks
 from pipeline.hf_trainer.checkpoints import Checkpoints
 from pipeline.hf_trainer.dpo_precompute import Precomputing
@@ -118,6 +118,7 @@ class Trainer(transformers.Trainer):
 
     @override
     def train(self, resume_from_checkpoint: Any = None, *more: Any, **named: Any) -> Any:
+        check_main_guard()
         name_output_dir(self.args, resume_from_checkpoint, self.__jobs.world)
         return self.__training.train(resume_from_checkpoint, *more, **named)
 

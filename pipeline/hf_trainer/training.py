@@ -20,7 +20,7 @@ from tqdm import tqdm
 from transformers.trainer_utils import has_length
 
 from pipeline.checkpointing.last_save import report_first_step
-from pipeline.cluster.signals import current_watch, saving_on_signals
+from pipeline.cluster.signals import current_watch, is_signalled_soon, saving_on_signals
 from pipeline.core import patches
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.core.progress import running_users_code
@@ -35,7 +35,7 @@ from pipeline.hf_trainer.differing_data import TrainingData
 from pipeline.hf_trainer.evaluation import Evaluations
 from pipeline.hf_trainer.feed import Feed
 from pipeline.hf_trainer.jobs import Jobs
-from pipeline.hf_trainer.loader_processes import begin_earlier_passes
+from pipeline.hf_trainer.loader_processes import begin_earlier_passes, outlast_loaders
 from pipeline.hf_trainer.out_of_memory import explaining_lack_of_memory
 from pipeline.hf_trainer.trl_metrics import has_trl_metrics
 from pipeline.hf_trainer.whole.handover import Handover
@@ -52,6 +52,8 @@ logger = get_logger(__name__)
 _WISHES = ("should_log", "should_evaluate", "should_save", "should_epoch_stop", "should_training_stop")
 # Requested by a rank on which logging runs the program's code, since that code may ask to stop.
 _VOTE_AFTER_LOG = "vote_after_log"
+# Requested by a rank whose loader has processes: if they die, it cannot join the next update.
+_VOTE_AFTER_LOADING = "vote_after_loading"
 _PROGRESS = ("global_step", "epoch", "num_input_tokens_seen")  # what `log` takes from Trainer's state
 
 
@@ -85,6 +87,7 @@ class Training:
         self._data_of_run = TrainingData(trainer)
         self._rest_of_step: ExitStack | None = None  # ends when the outermost `training_step` returns
         self._is_first_loss_due = False
+        self._votes_after_loading = False
         self._is_after_update = False  # whether the loop is logging, evaluating or saving
 
     def adapt_loop(self) -> None:
@@ -153,7 +156,7 @@ class Training:
         trainer = self._trainer
         checks.check_arguments(trainer.args)
         checks.check_callbacks(trainer.callback_handler.callbacks)
-        self._jobs.identify()
+        self._jobs.identify(resumes=bool(resume_from_checkpoint or trainer.args.resume_from_checkpoint))
         make_loader = trainer.get_train_dataloader
         make_optimizer = trainer.create_optimizer
         after_update = trainer._maybe_log_save_evaluate
@@ -178,6 +181,7 @@ class Training:
             patches.GLOBAL_LOADER.applied(trainer, get_train_dataloader=get_train_dataloader),
             patches.ONE_OPTIMIZER.applied(trainer, create_optimizer=lambda *_: trainer.optimizer),
             replaced(self, _data_of_run=TrainingData(trainer), _feed=feed, _is_first_loss_due=True, _is_loss_due=False),
+            replaced(self, _votes_after_loading=False),
             patches.TRAINING_LOG.applied(trainer, _maybe_log_save_evaluate=log_save_evaluate),
             self._resuming_global_batches(feed),
             self._guarding_gradients(),
@@ -292,8 +296,16 @@ class Training:
         def load(*leading: Any) -> Any:
             return self._stock.get_batch_samples(*leading, *more, **named)
 
-        with group_hidden(with_ranks=True):
-            batches, items = self._feed.load_update(load, epoch_iterator, num_batches, device)
+        try:
+            with group_hidden(with_ranks=True):
+                batches, items = self._feed.load_update(load, epoch_iterator, num_batches, device)
+        except Exception:  # a scheduler's signal may have ended the loader's processes
+            if self._votes_after_loading and is_signalled_soon():
+                self._stop_if_signalled(self._jobs.running.vote())
+            raise
+        if self._votes_after_loading:
+            outlast_loaders()
+            self._stop_if_signalled(self._jobs.running.vote())
         ends_early = len(batches) < num_batches and has_length(self._trainer.callback_handler.train_dataloader)
         if ends_early and self._jobs.is_started and self._jobs.running.data_differ:
             raise UserError(divided_by_rank("a sampler that yields fewer samples than its length"))
@@ -460,7 +472,10 @@ class Training:
         wishes = [name for name in _WISHES if getattr(trainer.control, name)]
         if self._has_own_callback("on_log") or checks.is_overridden(trainer, "log"):
             wishes.append(_VOTE_AFTER_LOG)
+        if self._feed.loader_processes:
+            wishes.append(_VOTE_AFTER_LOADING)
         vote = self._jobs.running.vote_after_update(wishes)
+        self._votes_after_loading = _VOTE_AFTER_LOADING in vote.wishes
         for name in vote.wishes.intersection(_WISHES):
             setattr(trainer.control, name, True)
         self._jobs.follow_main()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import pairwise
-from statistics import median_low
+from statistics import fmean, median_low
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -38,9 +38,20 @@ class RoundCount:
         return max(0, self.updates - self.alone) / max(1, self.rounds)
 
     @property
+    def _spans(self) -> list[int]:
+        return [end - start for start, end in pairwise((*self.ends, self.updates - self.alone))]
+
+    @property
+    def final_span(self) -> int:
+        """At the end of a run that had too few rounds for `recent_span`, their longest if they fill it; else 0."""
+        spans = self._spans
+        is_filled = self.rounds < RECENT_ROUNDS and fmean(spans) > 2 * MAX_UPDATES_PER_ROUND
+        return max(spans) if is_filled and max(spans) > CERTAINLY_LONG else 0
+
+    @property
     def recent_span(self) -> int:
         """The number of updates that most of the recent rounds have reached, including the round that is running."""
-        spans = [end - start for start, end in pairwise((*self.ends, self.updates - self.alone))]
+        spans = self._spans
         if len(spans) == 2 and min(spans) > CERTAINLY_LONG:  # a short run may never begin a third round
             return min(spans)
         missing = [0] * (RECENT_ROUNDS - len(spans))
@@ -68,8 +79,10 @@ def long_rounds_warning(
         remedies.append("remove --sync-momentum average")
     blocking = "--adpsgd-matching sync" if settings.synchroniser == "adpsgd" else "--no-overlap-sync"
     remedies.append(f"pass {blocking}, which waits for every round")
+    finding = f"most of the recent rounds of {who} have spanned {count.recent_span} updates or more"
+    if not count.is_too_long:
+        finding = f"the few rounds of {who} have spanned up to {count.final_span} updates"
     return (
-        f"warning: averaging is slow: most of the recent rounds of {who} have spanned {count.recent_span} updates or "
-        "more, so the replicas drift apart and a short run may lose accuracy; "
+        f"warning: averaging is slow: {finding}, so the replicas drift apart and a short run may lose accuracy; "
         f"{', or '.join(remedies)}"
     )

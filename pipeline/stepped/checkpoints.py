@@ -22,6 +22,7 @@ from pipeline.checkpointing.resume import (
     global_batch_warning,
     stored_global_batch,
 )
+from pipeline.checkpointing.visibility import is_listed
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError, attempt
 from pipeline.loading.stream_passes import EpochStart
@@ -128,7 +129,10 @@ class LoopCheckpoints:
         Raises:
             UserError: on all ranks, if the directory has another run's checkpoints or cannot be written.
         """
-        worker.session.raise_on_all(attempt(lambda: self._check_writable(directory)))
+        problem = None
+        if worker.collectives.is_leader or is_listed(directory):  # NFS remembers a name that was missing
+            problem = attempt(lambda: self._check_writable(directory))
+        worker.session.raise_on_all(problem)
         values: dict[str, Any] = {}
         if scheduler is not None:
             values = {"class": type(scheduler).__name__, "state": encode(scheduler.state_dict())}

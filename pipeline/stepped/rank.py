@@ -20,6 +20,7 @@ from pipeline.export.model_files import ModelFiles, without_base_matrices
 from pipeline.frontend.cut import cut_for_run
 from pipeline.frontend.generation import Call, Generation
 from pipeline.frontend.initial_weights import share_initial_weights
+from pipeline.frontend.kept_weights import KeptWeights
 from pipeline.frontend.loss_weighting import DataLossTest
 from pipeline.frontend.own_module import redirect_dispatch_hooks
 from pipeline.frontend.result import Result
@@ -93,6 +94,7 @@ class SteppedRank:
         redirect_dispatch_hooks(model, world.device, self._cleanup)
         self._optimizer = optimizer
         self._files = files
+        self._kept = KeptWeights()
         self._cut = partial(cut_for_run, model, data.batches, settings, world, loss=loss, evaluates=True, check=check)
         self.cut = self._cut(stored=stored)
         self._cleanup.enter_context(self.cut.recipe.cleanup)
@@ -243,7 +245,7 @@ class SteppedRank:
             if is_trainer_program() and not self._on_meta and not needs_base:
                 weights = without_base_matrices(self._model, weights)
             whole = collect_weights(worker, weights, on_disk=self._on_meta, model=self._model)
-        result = Result(settings=worker.plan.decisions.reported, _weights=whole, _model=self._model)
+        result = Result(settings=worker.plan.decisions.reported, _weights=whole, _model=self._model, _kept=self._kept)
         worker.session.raise_on_all(
             attempt(lambda: result.export(path, processing_class=self._files.processing_class, merge=merge))
         )
@@ -252,13 +254,12 @@ class SteppedRank:
         """Write the trace, if one was asked for, and leave the job."""
         worker = self.worker
         self._cleanup.close()
+        worker.warn_of_long_rounds(has_ended=True)
         worker.replicas.close()
-        failure = write_trace(worker)
+        write_trace(worker)
         worker.transport.close()
         worker.progress.close()
         worker.collectives.close()
-        if failure:
-            raise UserError(failure)
 
 
 def _cannot_rejoin(world: World) -> PeerLost:

@@ -4,6 +4,7 @@ decisions, task ─► partition, ties ─► sampler ─► step schedule ─�
 """
 
 import math
+import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -17,6 +18,7 @@ from torch import Tensor
 from pipeline.checkpointing.resume import Batching, ResumeState, kept_value
 from pipeline.core.actions import Op
 from pipeline.core.config.base import FIT
+from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.core.sections import Partitions, Sections
 from pipeline.errors import UserError
@@ -278,6 +280,7 @@ class RunPlan:
     min_samples: int = 1  # the fewest samples in a micro-batch
     resume: ResumeState | None = None
     fingerprint: list[Any] | None = None  # the training data's fingerprint, for checkpoints; only first stages have it
+    began_from: str | None = None  # likewise, the record of the initial weights (`saving/initial_weights.py`)
     unequal: Partitions = ()  # the `counts` of each pipeline, unless all are the same
     unequal_ties: tuple[tuple[Tie, ...], ...] = ()  # the `ties` of each pipeline, if they are unequal
     peak_samples_per_s: float | None = None  # speed of a pipeline that never waits, if its blocks were measured
@@ -310,7 +313,15 @@ class RunPlan:
     @property
     def is_interruptible(self) -> bool:
         """Whether signals, clocks or callbacks may cut a segment short."""
-        return self.step_schedule is not None and (self.settings.saves_state or self.step_schedule.cuts_on_request)
+        if self.step_schedule is None:
+            return False
+        is_static = not self.settings.is_elastic_on(self.pipelines)
+        may_save = self.settings.saves_state or (self.recovers_in_out and is_static)
+        return may_save or self.step_schedule.cuts_on_request
+
+    @property
+    def recovers_in_out(self) -> bool:
+        return self.step_schedule is not None and recovers_in_out(self.settings)
 
     @property
     def partitions(self) -> Partitions:
@@ -367,6 +378,12 @@ class RunPlan:
     def saving_to(self, directory: str) -> RunPlan:
         """Return the plan for a save that adds a checkpoint to `directory`."""
         return replace(self, decisions=self.decisions.add(checkpoint=directory, resume=directory))
+
+
+def recovers_in_out(settings: Settings) -> bool:
+    """Return whether a run of `fit` or of a script with these options keeps a recovery checkpoint in --out."""
+    is_measurement = settings.emulate is not None or is_switched_on(os.environ, TRIAL)
+    return not (settings.saves_state or settings.evaluate or is_measurement)
 
 
 def plan_run(

@@ -3,6 +3,7 @@
 import gc
 import math
 import os
+import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import replace
@@ -16,7 +17,7 @@ import torch
 from pipeline.checkpointing.last_save import report_resume
 from pipeline.cluster.hardware.cpu_limits import threads_per_worker, usable_cores
 from pipeline.cluster.launcher_client import FINISHED
-from pipeline.cluster.signals import saving_on_signals
+from pipeline.cluster.signals import has_own_handlers, saving_on_signals
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.cluster.world import World
 from pipeline.core.clock_offset import HostClock
@@ -51,7 +52,7 @@ from pipeline.train.evaluate import evaluate
 from pipeline.train.loop.fit_loop import FitLoop
 from pipeline.train.loop.watchdog import ending_if_hung
 from pipeline.train.loop.worker import Worker
-from pipeline.train.plan import Task
+from pipeline.train.plan import Task, recovers_in_out
 from pipeline.train.profiling.measure import measure
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.run_hooks import NO_HOOKS, RunHooks
@@ -130,9 +131,11 @@ def train(settings: Settings | Decisions, task: Task, world: World, *, hooks: Ru
 
 
 def _catching_signals(settings: Settings, world: World) -> AbstractContextManager[None]:
-    if not settings.saves_state:
-        return nullcontext()
-    return saving_on_signals(settings.grace_s, world.control)
+    if settings.saves_state:
+        return saving_on_signals(settings.grace_s, world.control)
+    if recovers_in_out(settings) and not settings.is_elastic_on(world.num_pipelines) and not has_own_handlers():
+        return saving_on_signals(settings.grace_s, world.control, is_deferred=True)
+    return nullcontext()
 
 
 @contextmanager
@@ -187,8 +190,6 @@ def train_rank(
     ):
         report_resume(world, resume.folder)
     checkpoints = worker.checkpoints
-    trace_failure = ""
-    summary_failure = ""
     finished = False
     with closing(worker.monitor), ExitStack() as watched, _closing_if_preempted(worker), checkpoints.open():
         if not collectives.joined_late:  # a late joiner copies a live replica instead
@@ -217,17 +218,20 @@ def train_rank(
             with suppress(Fenced):  # declared lost so late that the job has ended without this pipeline
                 checkpoints.export(worker.batches)
                 checkpoints.rescue()
-                trace_failure = write_trace(worker)
-                summary_failure = write_summary(worker)
+                write_trace(worker)
+                write_summary(worker)
                 hooks.finish(worker)
                 finished = True
     if finished and collectives.is_elastic and world.control is not None:
         world.control.publish(FINISHED, "")
     worker.progress.close()
     collectives.close()
-    checkpoints.raise_if_failed(trace_failure, summary_failure)
-    if snapshots is not None and finished and world.pipeline == worker.replicas.writer_pipeline and not world.stage:
-        snapshots.finish()
+    checkpoints.raise_if_failed()
+    if finished and world.pipeline == worker.replicas.writer_pipeline and not world.stage:
+        if snapshots is not None:
+            snapshots.finish()
+        if checkpoints.exports and worker.session.recovery_directory is not None:
+            shutil.rmtree(worker.session.recovery_directory, ignore_errors=True)
     if not finished:
         hooks.left_out(worker)
 
@@ -243,12 +247,12 @@ def warn_if_slowdown_unused(slowdowns: Slowdowns, places: Sequence[Place], laste
         )
 
 
-def write_trace(worker: Worker) -> str:
-    """Write this rank's recording into the --trace directory, if that is set; return why that failed, or ""."""
+def write_trace(worker: Worker) -> None:
+    """Write this rank's recording into the --trace directory, if that is set. A failure only warns."""
     directory = worker.settings.trace
     control = worker.world.control
     if directory is None or worker.was_already_complete:
-        return ""
+        return
     try:
         clock = HostClock() if control is None else control.host_clock()
     except ConnectionError:  # the launcher is gone, so the host's offset is unknown
@@ -257,12 +261,11 @@ def write_trace(worker: Worker) -> str:
     try:
         write_recording(directory, Recording(worker.report(), clock, worker.settings.to_values(), is_unequal))
     except UserError as error:
-        return str(error)
-    return ""
+        logger.warning(f"warning: {error}")
 
 
-def write_summary(worker: FitLoop) -> str:
-    """Gather all ranks' reports, print the summary and write it to --out; return why writing failed, or "".
+def write_summary(worker: FitLoop) -> None:
+    """Gather all ranks' reports, print the summary and write it to --out. A failure to write only warns.
 
     The lowest live rank writes the summary. If it is lost meanwhile, the next rank takes over.
     """
@@ -276,7 +279,6 @@ def write_summary(worker: FitLoop) -> str:
     worker.log.close()
     worker.transport.close()
     written = False
-    failure = ""
     while not written:
         gathered = collectives.gather_to_zero(local_results)
         if gathered is not None and worker.was_already_complete:
@@ -288,9 +290,8 @@ def write_summary(worker: FitLoop) -> str:
             try:
                 _write_gathered(gathered, out, plots=worker.settings.draws_plots)
             except UserError as error:
-                failure = str(error)
+                logger.warning(f"warning: {error}")
         written = collectives.agree(Done(gathered is not None), patient=True).is_done
-    return failure
 
 
 def _write_gathered(gathered: Sequence[Mapping[str, Any]], out: str, *, plots: bool) -> None:

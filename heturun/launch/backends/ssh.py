@@ -51,6 +51,7 @@ def write_config(
         "  BatchMode yes",
         "  ControlMaster no",  # the user's master is used, but none is started: its end would end the other sessions
         "  RemoteCommand none",  # ssh refuses to run our command together with a user's RemoteCommand
+        "  ClearAllForwardings yes",  # several hosts' sessions would compete for the user's forwarded ports
         "  RequestTTY no",  # a terminal would echo the job's key
         f"  ServerAliveInterval {ALIVE_S}",
         f"  ServerAliveCountMax {max(3, lost_s // ALIVE_S)}",

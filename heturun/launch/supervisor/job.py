@@ -44,6 +44,7 @@ from heturun.launch.error_hints import hint_for
 from heturun.launch.events import (
     AgentJoined,
     Exited,
+    Failed,
     HangReport,
     JobEvent,
     KeyRequested,
@@ -86,9 +87,11 @@ from heturun.replan.members import Members
 from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.cluster.launcher_client import (
     COORDINATOR,
+    EXPORTING,
     FIRST_STEP,
     JOURNAL_VARIABLE,
     OWN_LOOP,
+    RECOVERY_IN_OUT,
     SERVER_LOST,
     SERVER_RETURNED,
     STEP,
@@ -177,6 +180,8 @@ class Job:
         self._program = ""  # digest of the program that was last started, if the job may be tried again
         self.fallback_status = 1  # exit status for a failure that has none
         self._earlier_saves = saves
+        self._recovery = ""  # as published under RECOVERY_IN_OUT
+        self._exports: dict[int, tuple[float, float]] = {}  # rank -> when its export is overdue, and after how long
         self.saves = saves or SavedProgress()
         if self.saves.last is not None:
             self.control.publish(LAST_SAVE, self.saves.last.to_json())
@@ -363,7 +368,7 @@ class Job:
         return Signalled(grace.number)
 
     def _last_save(self) -> str:
-        return f"last checkpoint: {self.checkpoint or 'none was written'}"
+        return f"last checkpoint: {self.checkpoint or self._recovery or 'none was written'}"
 
     def _watch(self, running: Launched) -> None:
         """Collect a launch command's output, which is shown only if it fails, and emit an event when it exits."""
@@ -402,6 +407,7 @@ class Job:
     def _wake_time(self, now: float, deadline: float) -> float | None:
         """Return when the event loop must wake up even without an event."""
         times = [self.grace.deadline, self.job_state.next_deadline(now), deadline if self.job_state.missing else None]
+        times += [due_at for due_at, _ in self._exports.values()]
         known = [when for when in (*times, self.monitor.deadline) if when is not None and when < inf]
         return min(known) if known else None
 
@@ -411,6 +417,7 @@ class Job:
         try:
             event = self.events.get(timeout=wait_s)
         except Empty:
+            self._fail_overdue_exports()
             return None
         if isinstance(event, Signalled):
             self.signalled = self.signalled or event
@@ -425,6 +432,17 @@ class Job:
         self._handle_launch_exits()
         return None
 
+    def _fail_overdue_exports(self) -> None:
+        for rank, (due_at, allowed_s) in list(self._exports.items()):
+            if time.monotonic() >= due_at:
+                del self._exports[rank]
+                text = (
+                    f"TimeoutError: the export has not finished within {allowed_s:.0f} s, since the process is frozen "
+                    "or its disk hangs; if it is only slow, raise --timeout"
+                )
+                incarnation = max((number for of_rank, number in self.connected if of_rank == rank), default=0)
+                self._handle_event(Failed(rank, text, secondary=False, incarnation=incarnation, status=1))
+
     def _handle_event(self, event: JobEvent) -> None:
         self.grace.observe(event)
         self._stragglers.observe(event)
@@ -436,6 +454,12 @@ class Job:
             self.connected.difference_update((rank, event.incarnation) for rank in event.ranks)
         elif isinstance(event, Published) and event.key == LAST_SAVE:
             self._note_save(Save.from_json(event.value))
+        elif isinstance(event, Published) and event.key == RECOVERY_IN_OUT:
+            self._recovery = event.value
+        elif isinstance(event, Published) and event.key == EXPORTING and event.value:
+            self._exports[event.rank] = time.monotonic() + float(event.value), float(event.value)
+        elif isinstance(event, Exited) or (isinstance(event, Published) and event.key == EXPORTING):
+            self._exports.pop(event.rank, None)
         elif isinstance(event, Published) and event.key == OWN_LOOP:
             self.job_state = replace(self.job_state, has_own_loop=True)
         elif isinstance(event, KeyRequested) and not self.stopping:

@@ -219,6 +219,8 @@ def configure_cuda(config: ComputeConfig) -> None:
     tf32 = config.tf32
     if tf32 != "auto":
         # torch has old and new switches, and raises where they disagree. The new ones inherit unless they are set.
+        if tf32 != "on":
+            torch.set_float32_matmul_precision("highest")  # also resets oneDNN's switch, which torch compares
         matmul.allow_tf32 = tf32 == "on"
         cudnn.allow_tf32 = tf32 != "off"
         cudnn.conv.fp32_precision = cudnn.rnn.fp32_precision = "ieee" if tf32 == "off" else "tf32"

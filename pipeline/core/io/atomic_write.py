@@ -1,22 +1,29 @@
 """Write files atomically and durably, and explain write errors in one line."""
 
 import errno
+import fcntl
+import glob
 import os
 import secrets
 import shutil
 import socket
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
 from pipeline.core.error_report import error_chain
 from pipeline.errors import UserError, first_line
 
 OVER_QUOTA = "the disk is full: the quota is exhausted"
+_LOCK = "lock"
 _CHUNK_BYTES = 1 << 20
 _FULL = (errno.ENOSPC, errno.EDQUOT)
+
+
+class WriteFailed(UserError):
+    """A file or directory cannot be written."""
 
 
 class FileChecksum(NamedTuple):
@@ -74,7 +81,65 @@ def atomic_replace(what: str, path: Path, *, mark: str = "") -> Iterator[Path]:
         why = describe_write_error(error, path.parent)
         with suppress(OSError):  # report the original error
             temporary.unlink()
-        raise UserError(f"{what}: cannot be written: {why}") from error
+        raise WriteFailed(f"{what}: cannot be written: {why}") from error
+
+
+@contextmanager
+def replace_large_file(what: str, path: Path) -> Iterator[Path]:
+    """Like `atomic_replace`, but also remove what killed writers of this path have left."""
+    with ExitStack() as stack:
+        try:
+            temporary = stack.enter_context(scratch_path(path.parent, path.name))
+            yield temporary
+            os.replace(temporary, path)
+            fsync_directory(path.parent)
+        except Exception as error:
+            raise WriteFailed(f"{what}: cannot be written: {describe_write_error(error, path.parent)}") from error
+
+
+@contextmanager
+def scratch_path(parent: Path, name: str) -> Iterator[Path]:
+    """Yield an unused path in a hidden directory of `parent`, which is removed afterwards.
+
+    The directory holds a lock while its writer lives. Those of the same `name` without one are removed first, unless
+    the file system has no locks.
+    """
+    token = secrets.token_hex(8)
+    folder = parent / f".{name}.new-{token}"
+    folder.mkdir(parents=True)
+    try:
+        with open(folder / _LOCK, "wb") as lock:
+            has_locks = _takes(lock)
+            folder = folder.rename(parent / f".{name}.tmp-{token}")  # only now can another writer find it
+            if has_locks:
+                remove_leftovers(parent, name)
+            yield folder / "new"
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def remove_leftovers(parent: Path, name: str) -> None:
+    """Remove the temporaries for `name` in `parent` whose writer has ended."""
+    for other in parent.glob(f".{glob.escape(name)}.tmp-*"):
+        try:
+            with open(other / _LOCK, "r+b") as lock:
+                if not _takes(lock):
+                    continue
+        except FileNotFoundError, NotADirectoryError:
+            pass
+        except OSError:
+            continue
+        shutil.rmtree(other, ignore_errors=True)
+        with suppress(OSError):
+            other.unlink()
+
+
+def _takes(lock: BinaryIO) -> bool:
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        return False
+    return True
 
 
 def describe_write_error(error: BaseException, directory: Path, *, needed_bytes: int = 0) -> str:
@@ -84,7 +149,7 @@ def describe_write_error(error: BaseException, directory: Path, *, needed_bytes:
         directory: the target directory. Call this before removing partial files, which frees space.
         needed_bytes: the size of the write; it identifies a full disk when a library hides the OS error.
     """
-    while not directory.exists() and directory != directory.parent:
+    while not directory.is_dir() and directory != directory.parent:
         directory = directory.parent
     try:
         free_bytes = shutil.disk_usage(directory).free

@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from pipeline.core.io.file_status import exists
 from pipeline.errors import UserError, first_line
 
 _PART = r"[A-Za-z0-9][\w.-]*"
@@ -22,7 +23,10 @@ _FILES = (".safetensors", ".pth", ".pt", ".bin", ".params", ".txt")  # suffixes 
 def is_hub_model_id(given: str | Path) -> bool:
     """Return whether `given` has the form OWNER/MODEL[@REVISION] and is not an existing local path."""
     text = str(given)
-    return _NAME.fullmatch(text) is not None and not text.endswith(_FILES) and not Path(text).exists()
+    try:
+        return _NAME.fullmatch(text) is not None and not text.endswith(_FILES) and not exists(Path(text))
+    except OSError:  # it may be a local path, and opening it reports why it cannot be read
+        return False
 
 
 def missing_owner_hint(given: str | Path) -> str:

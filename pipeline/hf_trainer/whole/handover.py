@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+from pipeline.cluster.exit_handler import before_refusal
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.export.adapter_files import is_peft_model
@@ -60,7 +61,7 @@ class Handover:
 
         job.saving.has_saved = is_saved
         rescue = Rescue(job, self._trainer.args.output_dir)
-        rescue.arm()
+        before_refusal(rescue.save)
         if not job.is_whole and is_peft_model(self._trainer.model):  # merging would remove the adapter before a refusal
             note = rescue.save()
             if note is not None and job.is_main:

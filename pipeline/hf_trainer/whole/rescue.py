@@ -3,20 +3,15 @@
 An adapter whose model stays split is written at once, unless the last step has a checkpoint.
 """
 
-import sys
 import weakref
-from collections.abc import Callable
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 from transformers.utils import SAFE_WEIGHTS_NAME
 
-from pipeline.cluster.exit_handler import before_refusal
-from pipeline.errors import UserError, first_line
+from pipeline.errors import first_line
 from pipeline.export.adapter_files import is_peft_model
 from pipeline.hf_trainer.job import TrainerJob
-from pipeline.unchanged.trainer_program import is_trainer_program
 
 DIRECTORY = "_rescued"  # subdirectory of `output_dir`; Trainer uploads no name that starts with an underscore
 
@@ -30,15 +25,7 @@ class Rescue:
         self._path = Path(output_dir, DIRECTORY)
         if not hasattr(job.model, "save_pretrained"):
             self._path /= SAFE_WEIGHTS_NAME
-        self._has_launcher = job.world.launcher != "nobody"
         self._note: str | None = None
-
-    def arm(self) -> None:
-        """Make a `UserError` that the script does not catch call `save`, in place of an earlier training's `save`."""
-        if self._has_launcher or is_trainer_program():
-            before_refusal(self.save)
-        elif sys.excepthook is sys.__excepthook__ or isinstance(sys.excepthook, _ExceptHook):
-            sys.excepthook = _ExceptHook(self.save)
 
     def save(self) -> str | None:
         """Write the weights unless they are saved, on any of the ranks; return a clause that says where they are."""
@@ -70,16 +57,3 @@ def _with_the_training(model: Any) -> Any:
     if any(isinstance(module, BaseTunerLayer) for module in model.modules()):
         return model
     return model.get_base_model()
-
-
-class _ExceptHook:
-    """Adds the rescue to Python's own report, in a script that runs without a launcher."""
-
-    def __init__(self, save: Callable[[], str | None]) -> None:
-        self._save = save
-
-    def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        note = self._save() if isinstance(error, UserError) else None
-        if note is not None:
-            error.args = (f"{error}; {note}",)
-        sys.__excepthook__(kind, error, trace)

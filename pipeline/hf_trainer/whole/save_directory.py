@@ -7,8 +7,9 @@ import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import NamedTuple
+
+from pipeline.core.io.atomic_write import scratch_path
 
 _SHARD = re.compile(r"(?P<stem>.+?)(?P<number>-\d{5}-of-\d{5})?\.(safetensors|bin)")
 _CARD = "README.md"
@@ -29,11 +30,12 @@ def locked(directory: Path) -> Iterator[None]:
 @contextmanager
 def staging_for(directory: Path) -> Iterator[str]:
     """Yield a temporary directory, whose files then have the effect of a `save_pretrained` to `directory`."""
-    with TemporaryDirectory(dir=directory, prefix=".saving-") as staging:
+    with scratch_path(directory, "saving") as staging:
+        staging.mkdir()
         with suppress(FileNotFoundError):
             shutil.copy2(directory / _CARD, staging)  # peft updates the model card that it finds
-        yield staging
-        _move_files(Path(staging), directory)
+        yield str(staging)
+        _move_files(staging, directory)
 
 
 def _move_files(source: Path, target: Path) -> None:

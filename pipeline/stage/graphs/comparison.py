@@ -50,7 +50,7 @@ def _shape(tensor: Tensor | None) -> tuple[torch.Size, torch.dtype] | None:
 def _sizes(actual: Tensor, expected: Tensor) -> Tensor:
     """Return the root mean squares of the error and of `expected`. Infinities and NaN, as in a mask, count as 0."""
     if actual.is_complex():
-        actual, expected = torch.view_as_real(actual), torch.view_as_real(expected)
+        return _sizes(torch.view_as_real(actual), torch.view_as_real(expected))
     reference = expected.float().nan_to_num(0.0, 0.0, 0.0).clamp_(-1e15, 1e15)  # their squares stay finite
     error = actual.float().nan_to_num(0.0, 0.0, 0.0).clamp_(-1e15, 1e15).sub_(reference)
     return torch.stack([torch.linalg.vector_norm(error), torch.linalg.vector_norm(reference)]) / sqrt(actual.numel())

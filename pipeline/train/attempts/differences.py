@@ -5,12 +5,16 @@ from itertools import zip_longest
 from typing import Any
 
 from pipeline.core.attempt import Attempt
+from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.replan.computation import computation_difference
 from pipeline.replan.whole_data import same_values
 from pipeline.train.checks.data import same_samples
 
+logger = get_logger(__name__)
+
 Identity = dict[str, Any]  # JSON values
+BEGAN_FROM = "began_from"  # key of an identity that only rank 0 has, and not in a relaunch
 # Scripts often scale these options by WORLD_SIZE. A resized job keeps its own values of them.
 SCALED_FLAGS = ("--learning-rate", "--weight-decay", "--warmup-steps")
 # These are part of the optimiser's stored state: Trainer's arguments, and the options of an optimiser object.
@@ -26,6 +30,29 @@ def difference(job: Identity, own: Identity) -> str | None:
     if error is not None:
         return str(error)
     return computation_difference(job.get("computation"), own.get("computation"))
+
+
+def other_beginning(job: Identity, own: Identity) -> str | None:
+    """Return how a command begins from other weights or another stream than the job that it is about to adopt.
+
+    A stream that begins differently under an unchanged program may only be unseeded, unless it was read to its end.
+    """
+    theirs = job.get(BEGAN_FROM, {})
+    ours = own.get(BEGAN_FROM, {})
+    if theirs.get("weights") and ours.get("weights") and theirs["weights"] != ours["weights"]:
+        return "the model differs: it begins from other pretrained weights than the job's; use the same model"
+    stream = theirs.get("stream")
+    own_stream = ours.get("stream")
+    if not stream or not own_stream or stream["first"] == own_stream["first"]:
+        return None
+    has_other_samples = None not in (stream["all"], own_stream["all"]) and stream["all"] != own_stream["all"]
+    if has_other_samples or stream["program"] != own_stream["program"]:
+        return "the data differ: its stream begins with other samples than the job's; use the same data, with a seed"
+    logger.warning(
+        "warning: the stream begins with other samples than when the job began, although the script and its arguments "
+        "are unchanged; the job continues, and may repeat or miss samples; seed the stream's shuffle"
+    )
+    return None
 
 
 def model_difference(job: Identity, own: Identity) -> UserError | None:

@@ -8,6 +8,9 @@
 Paths, weights that a snapshot restores, and whatever depends on the layout are not compared. Stopped jobs store their
 identity. An identity from 0.3.0 has no "format", and lists the model by its blocks; 0.2.0 also stores no computation.
 
+Rank 0 adds what the job began from, its initial weights and a stream's first samples. Only a new launcher's first
+attempt compares that, so that a command does not adopt the snapshots of another experiment.
+
 An attempt compares in the worker that is about to train, so no edit can come between the check and the training.
 A script may derive its optimiser's options from WORLD_SIZE. If a relaunch changes that, the job's stored values win,
 and the hosts compare these options with rank 0's instead.
@@ -16,7 +19,7 @@ and the hosts compare these options with rank 0's instead.
 import json
 import os
 from collections.abc import Callable, Mapping, Sequence, Sized
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn, Protocol, cast
 
@@ -63,7 +66,15 @@ from pipeline.replan.whole_data import whole_fingerprints
 from pipeline.settings import FLAGS, Settings, option
 from pipeline.stage.optim.bound import KERNELS, MEMBER_LISTS
 from pipeline.torch_internals import import_dynamo
-from pipeline.train.attempts.differences import SCALED_FLAGS, Identity, difference, is_resized, overruled_options
+from pipeline.train.attempts.differences import (
+    BEGAN_FROM,
+    SCALED_FLAGS,
+    Identity,
+    difference,
+    is_resized,
+    other_beginning,
+    overruled_options,
+)
 from pipeline.train.attempts.first_start import compare_with_first_start
 from pipeline.train.attempts.model_identity import describe_model
 from pipeline.train.checks.data import (
@@ -77,6 +88,7 @@ from pipeline.train.decisions import Decided
 from pipeline.train.lr.user_scheduler import describe_schedule
 from pipeline.train.plan import AMP, Task
 from pipeline.train.profiling.benchmark import measure_newcomer
+from pipeline.train.saving.initial_weights import initial_weights
 
 logger = get_logger(__name__)
 
@@ -164,6 +176,8 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
     if may_restart:
         compare_with_first_start(identity, Program.of(code), describe, world)
         return
+    if _is_first_of_launcher(world) and not settings.resume:
+        identity[BEGAN_FROM] = {"weights": initial_weights(settings.init, task.model).known_record}
     _identify(identity, world, code, add_computation, partial(measure_newcomer, settings, task.model.skeletons))
 
 
@@ -194,6 +208,8 @@ class Loaders(Protocol):
 
     def read(self, data: Any, read: Callable[[], list[Any]], *, is_training: bool) -> list[Any]: ...
 
+    def describe_stream(self) -> dict[str, Any] | None: ...
+
 
 def identify_trainer(
     settings_of: Callable[[], Settings],
@@ -201,12 +217,12 @@ def identify_trainer(
     world: World,
     describe: Callable[[Conditions], Computation],
     loaders: Loaders,
-) -> Callable[[], None]:
+) -> Callable[..., None]:
     """Begin to publish or compare the identity of a transformers Trainer, in its constructor.
 
     Returns:
         A function that does the rest. Call it before training or evaluation: only then has a subclass set
-        everything that its loss needs.
+        everything that its loss needs. Its keyword `resumes` says whether the script continues a checkpoint.
     """
 
     def measure(**host: int) -> list[list[float]]:
@@ -238,8 +254,19 @@ def identify_trainer(
         if answers_now:
             _answer_probe(identity, None, measure)
 
-    @cache
-    def finish() -> None:
+    is_finished = False
+
+    def finish(*, resumes: bool = False) -> None:
+        nonlocal is_finished
+        if is_finished:
+            return
+        if identity is not None and _is_first_of_launcher(world) and not resumes:
+            weights = initial_weights(settings_of().init, trainer.model).known_record
+            identity[BEGAN_FROM] = {"weights": weights, "stream": loaders.describe_stream()}
+        compare()
+        is_finished = True
+
+    def compare() -> None:
         _note_frozen_weights(trainer.model)
         if identity is not None and _identifies(world):
             add_samples()
@@ -262,6 +289,12 @@ def _identifies(world: World) -> bool:
     if COMPARES in os.environ:
         return world.control is not None
     return HOST_DIRECTORY in os.environ and world.local_rank == 0 and world.control is not None and not _identified
+
+
+def _is_first_of_launcher(world: World) -> bool:
+    """Return whether this is rank 0 of the attempt that a user's command has started under --replan."""
+    attempt = current_attempt(os.environ)
+    return PROBE not in os.environ and world.rank == 0 and attempt is not None and not attempt.relaunches
 
 
 def _probe_request() -> Any:
@@ -422,7 +455,7 @@ def _check_agreement(job: Identity, identity: Identity, edited: Sequence[str], w
         scaled = overruled_options(job, identity)
     if scaled and world.rank != 0:  # if nothing is saved yet, the hosts train with the values that they have built
         scaled = json.loads(_from_rank_zero(SCALED_OPTIONS, world))
-    problem = difference({**job, "options": job["options"] | scaled}, identity)
+    problem = difference({**job, "options": job["options"] | scaled}, identity) or other_beginning(job, identity)
     changed = f"{', '.join(edited)} changed since the last attempt"
     if problem is not None:
         if edited:

@@ -438,7 +438,7 @@ def check_resumed_data(
     if ways_out and _sketches_differ(stored, data):
         raise UserError(
             f"{directory} was trained on other data than this run's; if they should be the same, seed whatever "
-            f"creates, splits or shuffles them; {ways_out}"
+            f"creates, splits or shuffles them, and put sorted() around any listing of files; {ways_out}"
         )
     logger.warning(
         f"warning: the training data differ from the data used for checkpoint {directory}; training resumes at the "

@@ -1,4 +1,4 @@
-"""Check before training that the outputs can be written, and rescue the weights if writing them fails later.
+"""Check before training that the outputs can be written.
 
 Each output is checked by the ranks that will write it:
 
@@ -11,16 +11,11 @@ Each output is checked by the ranks that will write it:
 import errno
 import os
 import secrets
-import tempfile
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from torch import Tensor
-
 from pipeline.checkpointing.directory import check_can_publish
-from pipeline.checkpointing.export_metadata import METADATA
-from pipeline.checkpointing.safetensors_writer import save_tensors
 from pipeline.core.io.atomic_write import describe_write_error
 from pipeline.errors import UserError
 from pipeline.settings import Settings, option
@@ -63,7 +58,7 @@ def check_outputs_writable(outputs: Iterable[Output], *, rank: int | None = None
             else:
                 _try_file(path, whole=kind == "whole file")
         except OSError as error:
-            reason = describe_write_error(error, path.parent)
+            reason = describe_write_error(error, path if kind == "folder" else path.parent)
             where = "" if rank is None else f", on rank {rank} on {host}"
             raise UserError(
                 f"{option(name)} {path}: cannot be written ({reason}){where}; use a writable path"
@@ -89,34 +84,3 @@ def _try_file(path: Path, *, whole: bool) -> None:
         _try_folder(path.parent)
     elif not os.access(path, os.W_OK):
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
-
-
-def rescue_weights(
-    state: Mapping[str, Tensor],
-    ties: Mapping[str, str],
-    *,
-    stage: int,
-    stages: int,
-    host: str,
-    folder: Path | None = None,
-    metadata: Mapping[str, str] | None = None,
-    what: str = "weights",
-) -> str:
-    """Write a stage's weights as safetensors into a new temporary directory; return where, or why that failed.
-
-    Args:
-        state: 'model.NAME' -> tensor.
-        ties: name of a tied copy -> its owner's name; the stage that holds the owner writes both.
-        folder: the parent directory; by default the system's temporary directory.
-        metadata: the metadata to store in the safetensors file.
-        what: the word for the weights in the returned message.
-    """
-    weights = {name.removeprefix("model."): tensor for name, tensor in state.items()}
-    weights |= {alias: weights[owner] for alias, owner in ties.items() if owner in weights}
-    file_name = "model.safetensors" if stages == 1 else f"model-stage-{stage}-of-{stages}.safetensors"
-    try:
-        path = Path(tempfile.mkdtemp(prefix="heturun-weights-", dir=folder)) / file_name
-        save_tensors(weights, path, metadata or METADATA)
-    except Exception as error:  # safetensors has an error of its own; training is over, and this was the last resort
-        return f"the {what} of stage {stage} could not be saved anywhere else on {host} either ({error})"
-    return f"the {what} of stage {stage} are in {path} on {host}"

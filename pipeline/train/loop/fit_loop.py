@@ -10,7 +10,7 @@ only through the protocol `pipeline.replicas.protocol.Replicas`.
 """
 
 from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from datetime import datetime
 from functools import partial
 from signal import SIGTERM
@@ -142,11 +142,8 @@ class FitLoop(Worker):
     @contextmanager
     def interruptible(self) -> Iterator[None]:
         """Let signals, clocks and callbacks cut segments short in the body, which calls `run`. Collective."""
-        if not self.plan.is_interruptible:
-            yield
-            return
         self.session.start_clocks(self.checkpoints.snapshots)
-        with self._interrupts.watching():
+        with self._interrupts.watching() if self.plan.is_interruptible else nullcontext():
             yield
 
     def _wants_sync_point(self) -> bool:
@@ -203,6 +200,7 @@ class FitLoop(Worker):
                     replicas.next_segment()
             self.log.pause()  # a pipeline that has rejoined after the last segment has taken over a running clock
             report_first_step(self.world)  # even if no step was left: later failures are no start-up failures
+            self.warn_of_long_rounds(has_ended=True)
             self._finish()
         except JobOver:
             self.job_ended = True
@@ -260,6 +258,7 @@ class FitLoop(Worker):
         self.replicas.after_update(assignment, microbatch)
         report_first_step(self.world)
         self.checkpoints.poll()
+        self.session.after_update()
         if self.world.is_last_stage:  # only the last stage has a loss
             batch_index = assignment.batch_index(batch)
             batches_done = self.segments.batch(batch_index) + 1
@@ -330,7 +329,7 @@ class FitLoop(Worker):
             is_due |= self._save_before_first_validation(is_due or asked.should_save or asked.should_training_stop)
             shards = self._run_validation(pipelines, index, self._may_give_up_validation())
         vote = Vote(unvalidated=shards is None)
-        if self.plan.is_interruptible:
+        if self.plan.is_interruptible or self.plan.recovers_in_out:
             vote = self.session.vote(vote)
         if shards and not vote.unvalidated:
             self._after_validation(shards)
@@ -344,8 +343,9 @@ class FitLoop(Worker):
         if is_wanted or is_due:
             self.session.save(batches, stopping=stopping or monitor.awaits_checkpoints, unvalidated=vote.unvalidated)
             asked = monitor.saved(batches, asked, self.checkpoints.find)
-        elif vote.recovery_due:
+        elif vote.recovery_due and not self.plan.recovers_in_out:
             self.session.save_recovery(batches, unvalidated=vote.unvalidated)
+        self.session.save_into_out(batches, vote)
         self.session.stop_if_signalled(vote, live=pipelines, progress=f"{schedule.updates_after(batches)} updates")
         if asked.should_training_stop:
             self._end_after(segment + 1)

@@ -50,7 +50,8 @@ class Interrupts:
     def watching(self) -> Iterator[None]:
         """Cut segments short during the body, which trains. Collective."""
         with self._cutting():
-            self._watch.begin_training()
+            if not self._watch.deferred:
+                self._watch.begin_training()
             yield
 
     def _cutting(self) -> AbstractContextManager[None]:

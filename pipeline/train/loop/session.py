@@ -31,6 +31,7 @@ from pipeline.replicas.elastic_collectives import ElasticCollectives
 from pipeline.train.loop.worker import Worker
 from pipeline.train.plan import RunPlan
 from pipeline.train.saving.checkpoint_manager import CheckpointManager
+from pipeline.train.saving.out_recovery import RecoveryInOut
 from pipeline.train.saving.stateful import States, ValuesOnly
 
 logger = get_logger(__name__)
@@ -154,7 +155,9 @@ class Session:
         settings = worker.settings
         has_interval = bool(settings.checkpoint_every) or settings.is_chosen("checkpoint_every")
         is_unbounded = settings.checkpoint is not None and not has_interval and settings.snapshot_every is None
-        self._needs_recovery = is_unbounded and worker.plan.step_schedule is not None
+        self._in_out = RecoveryInOut(settings, worker.collectives) if worker.plan.recovers_in_out else None
+        self._catches_signals_at = inf
+        self._needs_recovery = self._in_out is not None or (is_unbounded and worker.plan.step_schedule is not None)
         pause_changes_nothing = worker.plan.schedule.flushes and not worker.collectives.is_elastic
         self.pauses_for_recovery = self._needs_recovery and pause_changes_nothing
 
@@ -167,9 +170,17 @@ class Session:
             self._checkpoint_clock.start(settings.checkpoint_interval_s)
         if self._needs_recovery:
             self._recovery_clock.start(recovery.RECOVERY_INTERVAL_S)
+        if current_watch().deferred:
+            self._catches_signals_at = monotonic() + recovery.RECOVERY_INTERVAL_S
         self._snapshots = snapshots
         if snapshots is not None:
             self._snapshot_clock.start(duration_s(snapshots.interval))
+
+    def after_update(self) -> None:
+        """Begin to save on a signal, once a run without --checkpoint has enough to lose."""
+        if monotonic() >= self._catches_signals_at:
+            self._catches_signals_at = inf
+            current_watch().begin_training()
 
     def is_time_to_vote(self) -> bool:
         """Return whether a clock asks for a save; safe to call from any thread."""
@@ -297,6 +308,20 @@ class Session:
         """Add a recovery checkpoint to --checkpoint; see `CheckpointManager.save_recovery`."""
         self._worker.checkpoints.save_recovery(batches, unvalidated=unvalidated)
         self._recovery_clock.restart()
+
+    def save_into_out(self, batches: int, vote: Vote) -> None:
+        """Replace the recovery checkpoint of a run without --checkpoint, if the vote asks for that."""
+        stopping = vote.signal is not None
+        if self._in_out is not None and (stopping or (vote.recovery_due and not self._worker.plan.ends_after(batches))):
+            self._in_out.agree_on_directory()
+            checkpoints = self._worker.checkpoints
+            checkpoints.save_into_out(self._in_out, batches, stopping=stopping, unvalidated=vote.unvalidated)
+            self._recovery_clock.restart()
+
+    @property
+    def recovery_directory(self) -> Path | None:
+        """Where `save_into_out` writes, if it does."""
+        return None if self._in_out is None else self._in_out.directory
 
     def save_to(
         self, directory: Path, batches: int, values: Mapping[str, Any], *, fingerprint: list[Any] | None

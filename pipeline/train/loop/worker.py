@@ -396,8 +396,11 @@ class Worker(ABC):
 
     def _updated(self, microbatch: int) -> None:
         self.after_update(microbatch)
+        self.warn_of_long_rounds()
+
+    def warn_of_long_rounds(self, *, has_ended: bool = False) -> None:
         count = None if self._has_warned_of_rounds else self._round_count()
-        if count is not None and count.is_too_long:
+        if count is not None and (count.is_too_long or (has_ended and count.final_span)):
             self._has_warned_of_rounds = True
             collectives = self.collectives
             assert isinstance(collectives, ElasticCollectives)

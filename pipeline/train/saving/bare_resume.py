@@ -12,36 +12,25 @@ A user who names the checkpoint has chosen it, and a restart or relaunch continu
 import json
 import os
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import torch
-from torch import Tensor
-
 from pipeline.checkpointing.changed_options import changed_options
-from pipeline.checkpointing.directory import checkpoints
-from pipeline.checkpointing.pretrained import open_source
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
 from pipeline.core.config.base import FIT
 from pipeline.core.config.evaluation import EvaluationConfig
 from pipeline.core.options.flags import flags_of
 from pipeline.core.resume_rule import START_NEW_RUN, restart_directories
-from pipeline.core.startup import report_progress
 from pipeline.errors import UserError
 from pipeline.loading.epochs import StepSchedule
-from pipeline.models.checksums import checksum
-from pipeline.models.replay.cut import CutModel
 from pipeline.settings import FLAGS, Settings, default_settings
-from pipeline.stage.weight_average import AVERAGE
 from pipeline.sync.config import SyncConfig
 from pipeline.sync.registry import SYNC_FIELDS
-from pipeline.train.plan import RunPlan, Task
+from pipeline.train.plan import RunPlan
+from pipeline.train.saving.initial_weights import OWN_WEIGHTS, WITHOUT_INIT, InitialWeights
 
 COMMAND = "command"  # key in a checkpoint's values; its value is None if the command is unknown
-NO_INIT = ""  # the checksum of a run that began with the model's own weights
-COMPARED_VALUES = 1 << 24  # of the initial weights
 
 _OF_LAYOUT = {"pipeline", "stages_per_worker", "microbatches", "extra_in_flight", "in_flight", "tf32"}
 _OF_EVALUATION = {"validate_every", *(flag.field for flag in flags_of(EvaluationConfig))}
@@ -73,65 +62,16 @@ def script_world_size(world: World) -> int:
     return 1 if world.identity.threads else world.size
 
 
-# --- initial weights
-
-
-def init_of(asked: Settings, task: Task) -> str | None:
-    """Return where the run's initial weights are, whether `fit` or `cut` was given them."""
-    if asked.init is None and isinstance(task.model, CutModel) and task.model.recipe.stored:
-        return next(iter(task.model.recipe.stored.values())).origin.source or None
-    return asked.init
-
-
-def checksum_of_init(init: str | None) -> str | None:
-    """Return a checksum of initial weights that depends on neither their path nor their format; None if unreadable."""
-    if init is None:
-        return NO_INIT
-    with suppress(UserError, OSError):
-        return f"{checksum(_compared_tensors(init)):08x}"
-    return None
-
-
-def _compared_tensors(init: str) -> dict[str, Tensor]:
-    """Read all tensors of a small model, and of a large one its vectors and its smallest matrices."""
-    source = open_source(init)
-    shapes = source.shapes
-    tensors = {}
-    values = 0
-    for name in sorted(shapes, key=lambda name: (len(shapes[name]) > 1, shapes[name].numel(), name)):
-        if values >= COMPARED_VALUES:
-            break
-        report_progress()
-        tensors[name] = source.read(name)
-        values += shapes[name].numel()
-    return tensors
-
-
-def check_same_init(init: str, *, now: str, stored: str | None, folder: Path, asked: Settings) -> None:
-    """Raise `UserError` if the checksum of `init` is not the one `stored` in the checkpoint `folder`."""
-    if stored is None or stored == now or _is_result_of_run(init, folder):
+def check_same_init(now: InitialWeights, *, stored: str | None, folder: Path, asked: Settings) -> None:
+    """Raise `UserError` if the checkpoint `folder`, with the record `stored`, is of a run from other weights."""
+    if not now.differ_from(stored) or now.are_result_of(folder):
         return
-    began = "without init=" if stored == NO_INIT else "from other initial weights"
-    raise UserError(f"the run in {asked.checkpoint} began {began}, so --resume would ignore {init}; {ways_out(asked)}")
-
-
-def _is_result_of_run(init: str, folder: Path) -> bool:
-    """Return whether `init` has the weights of one of the run's checkpoints, as when a script exports over it."""
-    from pipeline.checkpointing import dcp  # slow to import
-
-    tensors = _compared_tensors(init)
-    for checkpoint in {folder, *checkpoints(folder.parent)}:
-        for prefix in ("model.", AVERAGE):
-            with suppress(UserError):  # an older checkpoint may be damaged
-                dtypes = dcp.read_dtypes(checkpoint)
-                names = {prefix + name: name for name in tensors if prefix + name in dtypes}
-                stored = {key: torch.empty_like(tensors[name], dtype=dtypes[key]) for key, name in names.items()}
-                if not stored:
-                    continue
-                dcp.load(checkpoint, stored)
-                if all(torch.equal(stored[key].to(tensors[name]), tensors[name]) for key, name in names.items()):
-                    return True
-    return False
+    began = "from other initial weights"
+    if stored in (OWN_WEIGHTS, WITHOUT_INIT):
+        began = "without init=" if now.model is None else "without pretrained weights"
+    raise UserError(
+        f"the run in {asked.checkpoint} began {began}, so --resume would ignore {now.place}; {ways_out(asked)}"
+    )
 
 
 # --- options

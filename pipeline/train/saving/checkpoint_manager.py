@@ -9,6 +9,7 @@ the mean, and so does a pipeline that has no checkpoint of its own because it wa
 or on none.
 """
 
+import json
 import os
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
@@ -37,6 +38,7 @@ from pipeline.checkpointing.export_metadata import (
 )
 from pipeline.checkpointing.frozen_weights import frozen_names
 from pipeline.checkpointing.pretrained import load_initial_weights, open_source
+from pipeline.checkpointing.rescue import rescue_stage
 from pipeline.checkpointing.resume import (
     ResumeState,
     find_resume_state,
@@ -45,7 +47,7 @@ from pipeline.checkpointing.resume import (
 )
 from pipeline.checkpointing.selection import select_checkpoint
 from pipeline.checkpointing.store import RECOVERY, SHARED, CheckpointStore
-from pipeline.cluster.json_collectives import broadcast_value
+from pipeline.cluster.json_collectives import broadcast_value, gather_values
 from pipeline.cluster.snapshots.store import local_snapshot
 from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.io.formatting import plural
@@ -67,21 +69,20 @@ from pipeline.settings import Settings
 from pipeline.stage.stage import Stage
 from pipeline.stage.weight_average import AVERAGE
 from pipeline.train.checks.data import StoredFingerprint, check_resumed_data, note_trained_data, stored_fingerprint
-from pipeline.train.checks.output_paths import rescue_weights
 from pipeline.train.decisions import Decisions
 from pipeline.train.plan import RunPlan, Task, batching_of, untrimmed_size
 from pipeline.train.saving.bare_resume import (
     COMMAND,
     changed_training_options,
     check_same_init,
-    checksum_of_init,
     command_values,
-    init_of,
     is_bare_resume,
     script_world_size,
     ways_out,
 )
 from pipeline.train.saving.gather import gather_weights, run_on_main_pipeline
+from pipeline.train.saving.initial_weights import initial_weights
+from pipeline.train.saving.out_recovery import RecoveryInOut
 from pipeline.train.saving.script_edits import ScriptEdits
 from pipeline.train.saving.stateful import OptimizerState, States, SynchroniserState, kind_of, weights_with_average
 from pipeline.train.saving.stream_state import stream_bookmark
@@ -187,13 +188,12 @@ def _check_inputs(
         )
 
     stored: str | None = None if values[COMMAND] is None else values[COMMAND]["init"]
-    init = init_of(asked, task)
-    now = checksum_of_init(init) if is_bare or asked.resume else None
-    if init is None or now is None:
+    if not (is_bare or asked.resume):
         return stored
+    now = initial_weights(asked.init, task.model)
     if is_bare:
-        check_same_init(init, now=now, stored=stored, folder=folder, asked=asked)
-    return now
+        check_same_init(now, stored=stored, folder=folder, asked=asked)
+    return now.known_record or stored
 
 
 def _is_left_out(name: str, loaded: Mapping[str, torch.Tensor]) -> bool:
@@ -279,16 +279,9 @@ class CheckpointManager:
         self._has_batches_left = schedule is None or schedule.start < schedule.total_batches
         world_size = None if schedule is None else script_world_size(self._world)
         self._edits = ScriptEdits(states.members, world_size=world_size, trains=self._has_batches_left)
-        self._command = None if schedule is None else self._describe_command()
-
-    def _describe_command(self) -> dict[str, Any]:
-        asked = self._plan.decisions.asked
-        init_checksum = None
-        if self._plan.resume is not None:
-            init_checksum = self._plan.resume.init_checksum
-        elif self._world.stage == 0 and (asked.saves_state or self._settings.saves_state):
-            init_checksum = checksum_of_init(init_of(asked, self._task))
-        return command_values(asked, self._world, init_checksum=init_checksum)
+        self._command = None
+        if schedule is not None:
+            self._command = command_values(plan.decisions.asked, self._world, init_checksum=plan.began_from)
 
     def use_snapshots(self, snapshots: Snapshots | None) -> None:
         """Set `snapshots`; they continue the run that is resumed, as checkpoints do. Needs no other rank."""
@@ -508,6 +501,29 @@ class CheckpointManager:
         self._run_on_writer(batches, lambda: self._write_shared(batches, log_state, background=True, kind=RECOVERY))
         if self.snapshots is not None:
             self.snapshots.recovery.restart()
+
+    def save_into_out(self, recovery: RecoveryInOut, batches: int, *, stopping: bool, unvalidated: bool) -> None:
+        """Write the shared state as the recovery checkpoint of a run without --checkpoint; a failure only warns."""
+        from pipeline.checkpointing import dcp
+
+        self.unvalidated = unvalidated
+        log_state = self._log.gather_state()
+
+        def check() -> None:  # start-up has not checked this, since the run has asked for no checkpoint
+            self._stage.state.model_state(strict=True)
+            self._states.tensors()
+            json.dumps(self._states.values())
+
+        def write() -> None:
+            stages = dcp.WriterGroup(self._world.pipeline_group())
+            try:
+                with stages.reporting("the training state"):
+                    stages.each(check)
+                recovery.write(self._contents(batches, log_state))
+            except UserError as error:
+                recovery.warn(error)
+
+        self._run_on_writer(batches, write, last=stopping)
 
     def finish_save(self, batches: int) -> None:
         """Wait until the last checkpoint is complete on all ranks, or its disk times out. Raises like `save`."""
@@ -747,7 +763,7 @@ class CheckpointManager:
             # The writer pipeline must not let the hosts delete their snapshots after a failure.
             failure = Problem(self._export_failure or None)
             self._export_failure = self._collectives.agree(failure, if_cut_off=failure).text or ""
-        elif has_path or self.exports_into_out:
+        elif self.exports:
             self._run_on_writer(batches, lambda: self._export(0))
 
     def _export(self, receiver: int) -> None:
@@ -824,23 +840,32 @@ class CheckpointManager:
         world = self._world
         if is_switched_on(os.environ, TRIAL):  # a finished trial needs no checkpoint, and has warned of the failure
             self._store.failure = ""
-        failed = self._store.failure or self._export_failure
-        if not failed or self._rescue_note or world.pipeline != self._replicas.writer_pipeline:
+        failed = self._store.failure or self._export_failure  # the same on all stages of a pipeline
+        if not failed or world.pipeline != self._replicas.writer_pipeline:
             return
         average = self._states.weight_average
         with nullcontext() if average is None else average.swapped_in():
-            self._rescue_note = rescue_weights(
+            note = rescue_stage(
                 self._stage.state.model_state(),
                 self._task.model.ties,
                 stage=world.stage,
                 stages=world.num_stages,
-                host=world.host,
                 metadata=export_metadata(self._settings.to_values()),
                 what="averaged weights" if average is not None and average.has_begun else "weights",
             )
-        if world.stage_threads is not None:  # only one thread's error is printed
-            self._rescue_note = "; ".join(world.stage_threads.gather(world.stage, self._rescue_note))
+        notes = [note]  # only one rank's error is printed, so it must name all parts
+        if world.stage_threads is not None:
+            notes = world.stage_threads.gather(world.stage, note)
+        else:
+            with suppress(PeerLost, RuntimeError):  # a lost stage must not hide where the other parts are
+                notes = gather_values(note, world.pipeline_group())
+        self._rescue_note = "; ".join(notes)
 
-    def raise_if_failed(self, *other_failures: str) -> None:
-        """Raise `UserError` if the last checkpoint or the export is missing, or any of `other_failures` is set."""
-        self._store.raise_if_failed(self._export_failure, *other_failures, note=self._rescue_note)
+    @property
+    def exports(self) -> bool:
+        """Whether `export` writes the weights."""
+        return self._settings.export is not None or self.exports_into_out
+
+    def raise_if_failed(self) -> None:
+        """Raise `UserError` if the last checkpoint or the export is missing."""
+        self._store.raise_if_failed(self._export_failure, note=self._rescue_note)

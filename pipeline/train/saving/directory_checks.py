@@ -9,6 +9,7 @@ from pipeline.checkpointing.job_link import check_link, warning_from_link
 from pipeline.checkpointing.last_save import check_on_sharing_host, check_visible, last_save_before_start
 from pipeline.checkpointing.lock import wait_for_ending_job
 from pipeline.checkpointing.sharing import check_shared, spans_hosts
+from pipeline.checkpointing.visibility import is_listed
 from pipeline.core.extra_arguments import started_for
 from pipeline.core.log import get_logger
 from pipeline.errors import attempt
@@ -64,7 +65,7 @@ def _check_snapshots(settings: Settings, *, warns: bool) -> None:
     The launcher checks a directory that it sees.
     """
     directory = settings.resume_directory or settings.checkpoint
-    if directory is None:
+    if directory is None or not (warns or is_listed(directory)):  # NFS remembers a name that was missing
         return
     if settings.checkpoint is not None:
         own = Path(settings.checkpoint)
