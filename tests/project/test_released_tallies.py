@@ -36,6 +36,7 @@ RELEASE_0_8 = ROOT / "tests/releases/be493c85"
 RELEASE_0_9 = ROOT / "tests/releases/da5cbc89"
 RELEASE_0_10 = ROOT / "tests/releases/e078bc71"
 RELEASE_0_11 = ROOT / "tests/releases/e8e54f0a"
+RELEASE_0_12 = ROOT / "tests/releases/bf364c9d"
 
 
 def resume(kind, release=RELEASE):
@@ -228,6 +229,29 @@ def test_the_same_command_continues_a_replanned_job_of_0_11_0_from_its_newest_sn
         assert int(launcher.wait_for(r"step (\d+): loss")[1]) == step + 1
     else:
         assert int(launcher.wait_for(RESUMED)[1]) == step
+    weights, released = (load_file(folder / "finished.safetensors") for folder in (tmp_path, job))
+    torch.testing.assert_close(weights, released, rtol=0, atol=1e-6)
+
+
+@thorough
+@scenario("1x2")
+def test_a_fit_of_0_12_0_from_a_pretrained_model_continues_without_a_record_of_that_model():
+    weights, released = resume("pretrained", RELEASE_0_12)
+    if is_first_rank():
+        torch.testing.assert_close(weights, released, rtol=0, atol=1e-6)
+
+
+@thorough
+@pytest.mark.integration
+@pytest.mark.forkable
+def test_a_trainer_adopts_its_job_of_0_12_0_without_a_record_of_the_pretrained_model(tmp_path):
+    kind = "replan_pretrained"
+    job = RELEASE_0_12 / f"tally_{kind}"
+    step = max(snapshot_step(part) for part in job.glob("state/snapshots/*/part-0.json"))
+    with killed_tally(job, tmp_path), local_hosts(tmp_path, [], **tally_variables(kind)) as hosts:
+        launcher = hosts.start("home", *tally_command(kind, sys.executable, hosts.port))
+        launcher.ends_with(0)
+    assert int(launcher.wait_for(r"step (\d+): loss")[1]) == step + 1 > 1
     weights, released = (load_file(folder / "finished.safetensors") for folder in (tmp_path, job))
     torch.testing.assert_close(weights, released, rtol=0, atol=1e-6)
 

@@ -36,6 +36,7 @@ checkpoint in mid_epoch/. Those whose name ends in `_key` also leave job.key and
 mid_epoch/replan-job.json names the job. The commands of `tally_replan_computed*` do not show their directory, so no
 record names it, and it names no job. In e078bc71's `tally_replan` and `tally_replan_key`, the kill came before a
 snapshot had followed the checkpoint. In e8e54f0a, a worker has named the directory, also for `tally_replan_trainer`.
+`tally_replan_pretrained` has no checkpoint yet, so only its path names it.
 `killed_tally` in stopped_jobs.py restores such a job.
 
 `half_compare` is the output directory of a comparison that got SIGTERM in the second of its two trials, which runs
@@ -137,6 +138,8 @@ TALLY_FLAGS = {
     "replan_computed": TALLY_COMPUTED_FLAGS,
     "replan_computed_key": TALLY_COMPUTED_FLAGS,
     "replan_trainer": TALLY_COMPUTED_FLAGS,
+    "pretrained": "--placement 1x2",
+    "replan_pretrained": TALLY_COMPUTED_FLAGS,
 }
 SGD = "--optimizer sgd --learning-rate 0.05 --momentum 0.9"
 TWO_STAGES, TWO_REPLICAS = "--placement local_2x1 --partition 1,2", "--placement local_1x2 --pipeline gpipe"
@@ -195,6 +198,7 @@ TRAININGS = {
     "da5cbc89": {},
     "e078bc71": {},
     "e8e54f0a": {},
+    "bf364c9d": {},
 }
 LORA_RUNS = dict.fromkeys(("7a7ab9a0", "7ddd3acf"), ("trainer_with_dropout", "stopped_fit", "stopped_trainer"))
 LORA_RUNS["4f0b6f8c"] = ("stopped_fit",)
@@ -223,6 +227,7 @@ OTHER_STOPPED_RUNS = {
         "tally_replan_computed_key",
     ),
     "e8e54f0a": (*WITHOUT_PRESET, "tally_batch_norm", "tally_replan_computed", "tally_replan_trainer"),
+    "bf364c9d": ("tally_pretrained", "tally_replan_pretrained"),
 }
 STOPPED_FLAGS = {
     "7a7ab9a0": "--replan --key-file job.key",
@@ -269,6 +274,7 @@ OTHERS = {
     "da5cbc89": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
     "e078bc71": {"compare": ("compared/results.json", COMPARED_TO_A_TARGET.split())},
     "e8e54f0a": {},
+    "bf364c9d": {},
 }
 KEPT = ("checkpoint", "result.safetensors", "metrics.jsonl", "out/summary.json", "out/trace.json", "trace")
 

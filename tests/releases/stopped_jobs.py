@@ -56,7 +56,10 @@ def stopped_job(kind: str, directory: Path, release: str = "7a7ab9a0") -> Iterat
 @contextmanager
 def killed_tally(fixture: Path, directory: Path) -> Iterator[Path]:
     """Copy a job `tally_replan*` and its script to `directory`; yield its state directory on the disk "home"."""
-    checkpoints = shutil.copytree(fixture / "mid_epoch", directory / "mid_epoch")
+    checkpoints = directory / "mid_epoch"
+    has_checkpoint = any(fixture.glob("mid_epoch/*"))
+    if has_checkpoint:
+        shutil.copytree(fixture / "mid_epoch", checkpoints)
     shutil.copy(RELEASES / "tally_script.py", directory)
     link = checkpoints / "replan-job.json"
     if link.exists():
@@ -67,6 +70,9 @@ def killed_tally(fixture: Path, directory: Path) -> Iterator[Path]:
     shutil.copytree(fixture / "state", state)
     state.chmod(0o700)
     (state / "job.key").chmod(0o600)
+    if not has_checkpoint:
+        record = json.loads((state / "job.json").read_text())
+        (state / "job.json").write_text(json.dumps({**record, "directory": str(checkpoints.resolve())}))
     for file in fixture.glob("job.key*"):
         Path(shutil.copy(file, directory)).chmod(0o600)
     if (directory / "job.key").exists():

@@ -8,6 +8,7 @@ number `held_at`, it waits while a file `hold` exists. The stored jobs know its 
 not change.
 """
 
+import os
 import sys
 import time
 from pathlib import Path
@@ -45,6 +46,29 @@ class Tallying(nn.Module):
         wait_if_held()
         error = self.layers(features)[:, :8] - features
         return {"loss": error.square().mean() - self.tally[number].mean()}
+
+
+def pretrained():
+    """Return a `Tallying` that `from_pretrained` has loaded from base/, as each process writes it."""
+    import transformers
+
+    class Pretrained(transformers.PreTrainedModel):
+        config_class = transformers.BertConfig
+
+        def __init__(self, config):
+            super().__init__(config)
+            self.tallying = Tallying(8)
+            self.post_init()
+
+        def _init_weights(self, module):
+            pass
+
+        def forward(self, number, features):
+            return self.tallying(number, features)
+
+    base = f"base/{os.getpid()}"
+    Pretrained(transformers.BertConfig()).save_pretrained(base)
+    return Pretrained.from_pretrained(base)
 
 
 def wait_if_held():
@@ -110,6 +134,7 @@ def train_with_trainer(model, **options):
 def main(kind):
     global waits_for_checkpoint
     waits_for_checkpoint = kind.startswith(("preduce", "hetpipe", "replan", "batch_norm"))
+    waits_for_checkpoint &= kind != "replan_pretrained"
     if kind == "stream":
         fit(Tallying(8), DataLoader(Stream(), BATCH_SIZE, num_workers=2, collate_fn=add_noise))
     elif kind == "int8":
@@ -125,6 +150,10 @@ def main(kind):
         model = Tallying(8)
         model.layers.insert(1, nn.BatchNorm1d(8))
         fit(model, ROWS, batch_size=2 * BATCH_SIZE)
+    elif kind == "pretrained":
+        fit(pretrained(), ROWS, batch_size=BATCH_SIZE)
+    elif kind == "replan_pretrained":  # it is killed before its first checkpoint
+        train_with_trainer(slowed(pretrained()))
     elif kind == "replan_trainer":
         train_with_trainer(slowed(Tallying(8)), save_steps=12)
     elif kind.startswith("replan"):

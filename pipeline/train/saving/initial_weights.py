@@ -92,14 +92,15 @@ def _pretrained(model: nn.Module) -> InitialWeights:
     """Find the files that the model has loaded. A model that was built from their config names them too."""
     found = InitialWeights()
     for name, revision in dict.fromkeys(filter(None, map(_named_source, model.modules()))):
-        found = InitialWeights(None, name)
-        with suppress(OSError, ValueError):  # the name is neither a readable directory nor in the cache
+        try:
             for files in _candidates(name, revision):
                 with suppress(UserError):
                     tensors = _compared_tensors(str(files))
                     names = [own_name for own_name, _ in islice(_names_in(model, tensors), PROOF_TENSORS)]
                     if 2 * names.count("") < len(names):
                         return InitialWeights(f"{checksum(tensors):08x}", name, str(files), model)
+        except OSError, ValueError:  # the name is neither a readable directory nor in the cache
+            found = InitialWeights(None, name)
     return found
 
 
@@ -118,6 +119,7 @@ def _candidates(name: str, revision: str | None) -> Iterator[Path]:
     if not root.exists():
         repository = Path(constants.HF_HUB_CACHE, f"models--{name.replace('/', '--')}")
         root = repository / "snapshots" / (revision or (repository / "refs/main").read_text().strip())
+        root.stat()
     for folder in (root, *sorted(config.parent for config in root.glob("*/config.json"))):
         yield folder
         yield from sorted(folder.glob("*model.*.safetensors"))

@@ -10,7 +10,7 @@ import pytest
 
 from tests.conftest import thorough
 from tests.helpers.heturun_jobs import HETURUN, LIMIT_S, clean_environment, program
-from tests.helpers.netns import TwoHosts, two_hosts
+from tests.helpers.netns import TwoHosts, start_sshd, two_hosts
 
 HOSTS = "nodes: [{host: w0, workers: 1, chief: true}, {host: w1, workers: 1}]"
 LAYOUT = """
@@ -20,23 +20,23 @@ stages = [[rcpu("w0", 0)], [rcpu("w1", 0)]]
 """
 FITTING = """
 import os, sys, threading, heturun, torch
-from pipeline.checkpointing import sharing
+from pipeline.checkpointing import visibility
 directory, late_s = sys.argv.pop(1), float(sys.argv.pop(1))
 if late_s:  # the second host sees the directory only after a while, as through NFS's cache
     os.makedirs("shared", exist_ok=True)
     link = lambda: os.symlink(os.path.abspath("shared"), directory)
     link() if os.environ["RANK"] == "0" else threading.Timer(late_s, link).start()
 else:
-    sharing.CACHE_S = 0
+    visibility.CACHE_S = 0
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(6, 6), torch.nn.Linear(6, 3))
 heturun.fit(model, (torch.randn(16, 6), torch.arange(16) % 3), checkpoint=directory, no_plots=True)
 """
 TRAINING = """
 import sys, heturun, torch, transformers
-from pipeline.checkpointing import sharing
+from pipeline.checkpointing import visibility
 from tests.helpers.trainer_rows import Net, collate, row
-sharing.CACHE_S = 0
+visibility.CACHE_S = 0
 arguments = transformers.TrainingArguments(sys.argv.pop(1), use_cpu=True, remove_unused_columns=False)
 trainer = heturun.Trainer(Net(), arguments, collate, train_dataset=[row(index) for index in range(16)])
 trainer.train()
@@ -59,6 +59,27 @@ for directory in ("shared", private):
     pipe.close()
     arguments = transformers.TrainingArguments(f"{directory}/trainer", max_steps=2, disable_tqdm=True, use_cpu=True)
     heturun.Trainer(Network(4, 4), arguments, train_dataset=rows).train()
+"""
+EVERY_FRONT_END = """
+import sys, heturun, torch, transformers
+directory = sys.argv.pop(1)
+class Network(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first, self.second = torch.nn.Linear(4, 4), torch.nn.Linear(4, 4)
+    def forward(self, inputs, labels):
+        return {"loss": torch.nn.functional.cross_entropy(self.second(self.first(inputs)), labels)}
+torch.manual_seed(0)
+rows = [{"inputs": torch.randn(4), "labels": number % 4} for number in range(64)]
+heturun.fit(Network(), rows, batch_size=8, checkpoint=f"{directory}/fit", resume=True, no_plots=True)
+model = Network()
+pipe = heturun.Pipeline(model, torch.optim.SGD(model.parameters(), 0.1), batch_size=8)
+for batch in pipe.batches(rows):
+    pipe.step(batch)
+pipe.save(f"{directory}/loop")
+pipe.close()
+arguments = transformers.TrainingArguments(f"{directory}/trainer", max_steps=4, save_steps=2, use_cpu=True)
+heturun.Trainer(Network(), arguments, train_dataset=rows).train()
 """
 
 
@@ -141,3 +162,24 @@ def test_a_job_with_restarts_warns_if_its_key_works_only_through_an_agent(tmp_pa
         words = ["--launcher", "ssh", "-i", str(key), "--max-restarts", "1", *program("import time; time.sleep(8)")]
         output = run_job(net, tmp_path, [*words, "--checkpoint", "ck"], prefix=with_agent)
     assert output.count("logins to w1 need your ssh agent") == bool(passphrase), output
+
+
+@thorough
+@pytest.mark.skipif(not shutil.which("bindfs") or not Path("/dev/fuse").exists(), reason="needs bindfs")
+@pytest.mark.parametrize("layout", ["stages", "two"])
+def test_every_front_end_saves_at_once_on_a_mount_that_remembers_missing_names(tmp_path: Path, layout: str) -> None:
+    pytest.importorskip("accelerate")
+    (tmp_path / "train.py").write_text(EVERY_FRONT_END)
+    (tmp_path / "layout.py").write_text(LAYOUT)
+    with two_hosts(ssh=False, private=True) as net:
+        mount = ["bindfs", "-o", "negative_timeout=600", net.private("w0"), net.private("w1")]
+        subprocess.run(mount, check=True)
+        try:
+            start_sshd(net, "w1")
+            script = [sys.executable, "train.py", str(net.local), "--placement", f"layout.py:{layout}"]
+            output = run_job(net, tmp_path, ["-i", str(net.key), *script])
+        finally:
+            subprocess.run(["umount", "-l", net.private("w1")], check=True)
+        saved = {path.parent.relative_to(net.private("w0")) for path in net.private("w0").rglob("latest")}
+    assert "is not shared" not in output and "to become visible" not in output
+    assert set(map(str, saved)) == {"fit", "loop", "trainer/checkpoint-2/heturun", "trainer/checkpoint-4/heturun"}

@@ -42,6 +42,19 @@ def test_the_warning_is_due_if_most_recent_rounds_span_over_ten_updates(spans, i
     assert warns(spans) == is_due
 
 
+@pytest.mark.parametrize(
+    ("spans", "longest"),
+    [([90, 45], 90), ([135], 135), ([3, 70, 62], 70), ([100] + [1] * 35, 0), ([1] * 35 + [100], 0), ([30], 0)],
+)
+def test_a_run_that_ends_after_a_few_long_rounds_is_warned_and_one_with_a_pause_is_not(spans, longest):
+    count = RoundCount()
+    for span in spans[:-1]:
+        count.updates += span
+        count.add_round()
+    count.updates += spans[-1]
+    assert count.final_span == longest
+
+
 def test_updates_without_a_partner_belong_to_no_round():
     assert not warns([2] * 10, alone=100)
 

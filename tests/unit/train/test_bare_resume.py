@@ -125,6 +125,77 @@ def test_other_initial_weights_are_refused_wherever_they_are_and_the_same_are_no
     assert fit(init="base.safetensors", epochs=6, checkpoint="new").steps == 12
 
 
+def save_llama(path, seed, **options):
+    transformers = pytest.importorskip("transformers")
+    shape = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    torch.manual_seed(seed)
+    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(vocab_size=16, pad_token_id=0, **shape))
+    model.save_pretrained(path, **options)
+
+
+def fit_pretrained(name, epochs, *, how="plain", **loading):
+    """Run the command as a new process would, with an unseeded head."""
+    import transformers
+
+    data_check._trained.clear()
+    torch.seed()
+    kind = transformers.AutoModelForSequenceClassification
+    if how == "config":
+        model = kind.from_config(transformers.AutoConfig.from_pretrained(name))
+    else:
+        model = kind.from_pretrained(name, **loading)
+    if how == "lora":
+        peft = pytest.importorskip("peft")
+        model = peft.get_peft_model(model, peft.LoraConfig(r=2, task_type="SEQ_CLS"))
+    rows = [{"input_ids": torch.arange(1, 5) + number, "labels": torch.tensor(number % 2)} for number in range(4)]
+    return heturun.fit(model, rows, batch_size=2, epochs=epochs, checkpoint="ck", resume=True, no_plots=True)
+
+
+@thorough(except_cases=["plain"])
+@pytest.mark.parametrize("how", ["plain", "lora"])
+def test_another_pretrained_model_is_refused_and_the_same_files_elsewhere_are_not(how):
+    save_llama("base", 0)
+    fit_pretrained("base", 1, how=how)
+    shutil.move("base", "moved")
+    save_llama("base", 1)
+    with pytest.raises(
+        UserError, match=f"began from other initial weights, so --resume would ignore base; .*{WAYS_OUT}"
+    ):
+        fit_pretrained("base", 2, how=how)
+    assert steps() == [2]
+    assert fit_pretrained("moved", 2, how=how).steps == 4
+
+
+@thorough
+@pytest.mark.parametrize("keyword", ["subfolder", "variant"])
+def test_the_files_that_were_loaded_count_and_not_their_neighbours(keyword):
+    save_llama("base", 0)
+    for seed, name in enumerate(["one", "other"], start=1):
+        save_llama(f"base/{name}", seed) if keyword == "subfolder" else save_llama("base", seed, variant=name)
+    fit_pretrained("base", 1, **{keyword: "one"})
+    with pytest.raises(UserError, match="began from other initial weights"):
+        fit_pretrained("base", 2, **{keyword: "other"})
+    assert fit_pretrained("base", 2, **{keyword: "one"}).steps == 4
+
+
+@thorough
+def test_a_model_from_a_config_has_no_source():
+    save_llama("base", 0)
+    fit_pretrained("base", 1, how="config")
+    save_llama("base", 1)
+    assert fit_pretrained("base", 2, how="config").steps == 4
+    with pytest.raises(UserError, match="began without pretrained weights"):
+        fit_pretrained("base", 3)
+
+
+@thorough
+def test_a_script_that_exports_over_its_pretrained_model_may_be_repeated():
+    save_llama("base", 0)
+    for epochs in (1, 1, 2):
+        fit_pretrained("base", epochs).export("base")
+    assert steps() == [2, 4]
+
+
 @thorough
 def test_initial_weights_that_a_run_began_without_are_refused():
     fit()
