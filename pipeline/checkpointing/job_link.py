@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from pipeline.checkpointing.directory import find_latest, head_of
+from pipeline.checkpointing.visibility import is_listed
 from pipeline.core.extra_arguments import START_AFRESH, is_switched_on
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.errors import UserError
@@ -113,6 +114,8 @@ def check_link(directory: Path, environment: Mapping[str, str]) -> None:
 
 
 def _link_to_newer_snapshots(directory: Path) -> JobLink | None:
+    if not is_listed(directory):  # another host may be about to create it
+        return None
     link = read_link(directory)
     newest = newest_checkpoint(directory)
     if link is None or link.checkpoint != ("" if newest is None else newest.name):

@@ -16,7 +16,7 @@ def is_listed(path: str | Path) -> bool:
     path = Path(os.path.abspath(path))
     for part in reversed((path, *path.parents[:-1])):
         try:
-            if part.name not in os.listdir(part.parent):
+            if part.name not in os.listdir(part.parent) and not _mounts_on_demand(part.parent):
                 return False
         except PermissionError:
             continue
@@ -25,6 +25,14 @@ def is_listed(path: str | Path) -> bool:
         except OSError:
             return False
     return True
+
+
+def _mounts_on_demand(directory: Path) -> bool:
+    """Return whether this is an automounter's directory, which lists only what is mounted."""
+    import psutil
+
+    mounts = psutil.disk_partitions(all=True)
+    return any(mount.fstype == "autofs" and mount.mountpoint == str(directory) for mount in mounts)
 
 
 def wait_out_cache[T](

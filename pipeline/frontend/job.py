@@ -1,5 +1,7 @@
 """Join the job from a user's script, and check its options against what the launcher has started."""
 
+import ast
+import linecache
 import os
 import socket
 import sys
@@ -7,7 +9,7 @@ import traceback
 from collections.abc import Mapping
 from contextlib import redirect_stderr
 from pathlib import Path
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import Any
 
 import torch.distributed as dist
@@ -110,10 +112,28 @@ def check_main_guard() -> None:
     """Raise `UserError` in a process that multiprocessing has started, while it imports the script."""
     for frame, _ in traceback.walk_stack(None):
         if frame.f_globals.get("__name__") == "__mp_main__" and frame.f_code.co_name == "<module>":
-            raise UserError(
-                f"a new process, such as a data loader's, imports {Path(frame.f_code.co_filename).name} and would "
-                'train a second time; put the training under if __name__ == "__main__":'
-            )
+            raise _unguarded(frame)
+
+
+def check_has_guard() -> None:
+    """Raise `UserError` if a new process, which imports the script, would certainly reach this call again."""
+    main = sys.modules["__main__"]
+    is_package = getattr(main.__spec__, "name", "").endswith("__main__")  # multiprocessing imports no such module
+    calls = [frame for frame, _ in traceback.walk_stack(None) if frame.f_globals is vars(main)]
+    source = "".join(linecache.getlines(calls[-1].f_code.co_filename)) if calls else ""
+    if is_package or not hasattr(main, "__file__") or not source or "__name__ " in source or "__name__=" in source:
+        return
+    lines = {frame.f_lineno for frame in calls}
+    branches = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.If)]
+    if not any(line in range(node.lineno, (node.end_lineno or 0) + 1) for node in branches for line in lines):
+        raise _unguarded(calls[-1])
+
+
+def _unguarded(frame: FrameType) -> UserError:
+    return UserError(
+        f"a new process, such as a data loader's, imports {Path(frame.f_code.co_filename).name} and would train a "
+        'second time; put the training under if __name__ == "__main__":'
+    )
 
 
 def _has_group_of_a_job() -> bool:

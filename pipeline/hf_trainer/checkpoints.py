@@ -8,7 +8,7 @@ the encoder's output into its embedding; `load_best_model_at_end` then does not 
 import os
 import re
 import shutil
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -142,6 +142,9 @@ class Checkpoints:
             shutil.rmtree(directory / TRAINER_STATE_DIRECTORY, ignore_errors=True)
             best = trainer.state.best_model_checkpoint
             disk_space.make_room(directory, limit=trainer.args.save_total_limit, best=best)
+            with suppress(OSError):  # the save reports it
+                directory.mkdir(exist_ok=True)
+        job.peers.of_main(None)  # NFS would remember that the directory was missing when another rank looked for it
         self._stock._save_checkpoint(model, trial)
         if trainer.args.should_save and self.saved_step is None:
             disk_space.check_limit_fits(directory, limit=trainer.args.save_total_limit)

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from pipeline.cluster.signals import is_signalled_soon
 from pipeline.core.hidden_rank import RankHidingInit, hide_rank_from
 from pipeline.frontend.options import resolve_options
-from pipeline.hf_trainer.checks import options_of
+from pipeline.hf_trainer.checks import is_overridden, options_of
 from pipeline.loading.loader_options import LoaderOptions
 from pipeline.loading.processes import become_worker, programs_start_method
 from pipeline.loading.startup_process import StartupProcess
@@ -119,6 +119,14 @@ def options_of_arguments(args: Any, dataset: Any) -> LoaderOptions:
         worker_init_fn=_hiding_rank(dataset, None),
         context=_context_like_torch(args.dataloader_multiprocessing_context),
     )
+
+
+def imports_script(trainer: Any) -> bool:
+    """Return whether the processes of Trainer's own training loader import the script, as all but forks do."""
+    if not trainer.args.dataloader_num_workers or is_overridden(trainer, "get_train_dataloader"):
+        return False
+    context = _context_like_torch(trainer.args.dataloader_multiprocessing_context)
+    return context is not None and context.get_start_method() != "fork"
 
 
 def _context_like_torch(given: Any) -> Any:

@@ -28,16 +28,18 @@ from pipeline.core.log import logging_rank
 from pipeline.core.named_directory import name_output_dir
 from pipeline.core.tested_versions import warn_if_untested
 from pipeline.errors import UserError
-from pipeline.frontend.job import check_main_guard, report_uncaught_errors
+from pipeline.frontend.job import check_has_guard, check_main_guard, report_uncaught_errors
 from pipeline.hf_trainer import checks
 from pipeline.hf_trainer.checkpoints import Checkpoints
 from pipeline.hf_trainer.dpo_precompute import Precomputing
 from pipeline.hf_trainer.evaluation import Evaluations
 from pipeline.hf_trainer.jobs import Jobs
+from pipeline.hf_trainer.loader_processes import imports_script
 from pipeline.hf_trainer.training import Training
 from pipeline.hf_trainer.trl_metrics import trl_class
 from pipeline.hf_trainer.whole.handover import Handover
 from pipeline.unchanged.hidden_group import group_hidden
+from pipeline.unchanged.trainer_program import is_trainer_program
 
 
 @checks.accepting_new_parameters
@@ -119,6 +121,8 @@ class Trainer(transformers.Trainer):
     @override
     def train(self, resume_from_checkpoint: Any = None, *more: Any, **named: Any) -> Any:
         check_main_guard()
+        if is_trainer_program() and imports_script(self):  # in those processes, the stock class would train
+            check_has_guard()
         name_output_dir(self.args, resume_from_checkpoint, self.__jobs.world)
         return self.__training.train(resume_from_checkpoint, *more, **named)
 

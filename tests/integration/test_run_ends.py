@@ -69,7 +69,7 @@ def train():
     )
     data = {"train_dataset": Rows("train"), "eval_dataset": Rows("eval")}
     transformers.Trainer(Net(), arguments, **data, callbacks=[Tell()]).train()
-if __name__ == "__main__" or os.environ["SLOW"] == "unguarded":
+if __name__ == "__main__":
     train()
 """
 TUNING = """
@@ -198,10 +198,16 @@ def test_a_trainer_saves_although_the_signal_has_ended_its_loaders(method, layou
 
 
 @thorough
-def test_a_script_without_a_guard_is_refused_in_its_loaders_process(tmp_path):
-    done = heturun(*command(tmp_path, LOADING, "-w 1 --trainer"), cwd=tmp_path, METHOD="spawn", SLOW="unguarded")
+@pytest.mark.parametrize("front_end", ["trainer", "fit"])
+def test_a_script_without_a_guard_is_refused_before_it_trains_twice(front_end, tmp_path):
+    script = LOADING.replace('if __name__ == "__main__":\n    train()', "train()")
+    if front_end == "fit":
+        process = "multiprocessing.get_context('spawn').Process(target=print)"
+        script = f"import multiprocessing\n{FITTING}\nprocess = {process}; process.start(); process.join()"
+    words = command(tmp_path, script, "-w 1 --trainer" if front_end == "trainer" else "-w 1")
+    done = heturun(*words, cwd=tmp_path, METHOD="spawn", SLOW="")
     assert done.returncode == 2 and 'under if __name__ == "__main__":' in done.stderr, done.stdout + done.stderr
-    assert "STEP" not in done.stdout
+    assert done.stdout.count("STEP") == (0 if front_end == "trainer" else 20)
 
 
 @thorough
@@ -220,11 +226,8 @@ def test_a_script_adopts_a_job_only_with_its_pretrained_model_and_its_stream(tmp
 
 @thorough
 def test_a_second_process_group_at_the_same_port_gets_a_hint(tmp_path):
-    program = (
-        "import os, time, torch.distributed as dist\n"
-        "for fold in range(8):\n"
-        "    time.sleep(0.5 * (int(os.environ['RANK']) == fold % 2))\n"
-        "    dist.init_process_group('gloo'); dist.barrier(); dist.destroy_process_group()\n"
-    )
+    # Whether a real second group fails or hangs depends on a race.
+    error = "Gloo connectFullMesh failed with [pair.cc:152] timed out connecting: SO_ERROR: Connection refused"
+    program = f"raise RuntimeError({error!r})"
     done = heturun(*command(tmp_path, program, "-w 2 --ddp"), cwd=tmp_path)
     assert done.returncode == 1 and "give each group a new port" in done.stderr, done.stdout + done.stderr

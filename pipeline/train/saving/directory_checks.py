@@ -65,7 +65,7 @@ def _check_snapshots(settings: Settings, *, warns: bool) -> None:
     The launcher checks a directory that it sees.
     """
     directory = settings.resume_directory or settings.checkpoint
-    if directory is None or not (warns or is_listed(directory)):  # NFS remembers a name that was missing
+    if directory is None or not is_listed(directory):  # another host may be about to create it
         return
     if settings.checkpoint is not None:
         own = Path(settings.checkpoint)

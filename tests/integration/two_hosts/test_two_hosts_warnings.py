@@ -172,7 +172,7 @@ def test_every_front_end_saves_at_once_on_a_mount_that_remembers_missing_names(t
     (tmp_path / "train.py").write_text(EVERY_FRONT_END)
     (tmp_path / "layout.py").write_text(LAYOUT)
     with two_hosts(ssh=False, private=True) as net:
-        mount = ["bindfs", "-o", "negative_timeout=600", net.private("w0"), net.private("w1")]
+        mount = ["bindfs", "-o", "negative_timeout=50", net.private("w0"), net.private("w1")]
         subprocess.run(mount, check=True)
         try:
             start_sshd(net, "w1")
