@@ -253,6 +253,24 @@ def situation_profiles() -> dict[str, Profile]:
     }
 
 
+def with_sizes(profile: Profile) -> Profile:
+    """Return the profile with the activations that the built-in model's blocks keep, counted on fake tensors."""
+    from pipeline.analysis.stage_costs import check_model
+    from pipeline.cli import parse_bert, parse_resnet
+    from pipeline.models.profiler import block_sizes
+
+    name = profile.conditions.model
+    parse = parse_resnet if name == "resnet50" else parse_bert
+    model = check_model(parse(["--model", name]), profile)
+    sizes = block_sizes(model, batch=profile.conditions.batch)
+    assert sizes is not None
+    costs = (
+        replace(cost, activation_bytes=size.activation_bytes, workspace_bytes=size.workspace_bytes)
+        for cost, size in zip(profile.costs, sizes, strict=True)
+    )
+    return replace(profile, costs=tuple(costs))
+
+
 def shipped_profiles() -> dict[str, dict[str, object]]:
     """Return the contents of the files in config/profiles/, by their names."""
     links = "Links are assumed: 12 GB/s within a host, and 100 Gbit/s between the hosts w0 to w3."
@@ -269,8 +287,11 @@ def shipped_profiles() -> dict[str, dict[str, object]]:
     }
     files: dict[str, dict[str, object]] = {}
     for name, (profile, source) in sources.items():
-        linked = on_two_hosts(profile, gbit=GOODPUT * 100, hosts=("w0", "w1", "w2", "w3"))
-        files[name] = {"comment": f"{source} {links}", **profile_values(linked)}
+        linked = with_sizes(on_two_hosts(profile, gbit=GOODPUT * 100, hosts=("w0", "w1", "w2", "w3")))
+        files[name] = {
+            "comment": f"{source} Activations are counted from the model's shapes. {links}",
+            **profile_values(linked),
+        }
     return files
 
 

@@ -105,8 +105,7 @@ def parser() -> Parser:
     add(
         "--target",
         metavar="METRIC=VALUE",
-        help="report the time, samples and bytes until validation reaches this value, such as acc=88.3%% or loss=2.5; "
-        "each round then has its own seed",
+        help="report the time, samples and bytes until validation reaches this value, such as acc=88.3%% or loss=2.5",
     )
     add(
         "--stop-at-target",
@@ -126,7 +125,13 @@ def parser() -> Parser:
         metavar="N",
         help=f"unmeasured warm-up steps of a real job (default: {WARMUP}); a simulation needs none",
     )
-    add("--rounds", type=int, default=1, metavar="R", help="repeat all runs R times and take medians (default: 1)")
+    add(
+        "--rounds",
+        type=int,
+        default=1,
+        metavar="R",
+        help="repeat all runs with R seeds, counting up from the command's --seed, and take medians (default: 1)",
+    )
     add("--out", type=_path, default=Path("out/compare"), metavar="DIR", help="output directory (default: out/compare)")
     add("--dry-run", action="store_true", help="print the commands; start nothing")
     return result_parser
@@ -161,10 +166,6 @@ def main(argv: Sequence[str]) -> int:
     variants = parse_variants(options.run, command)
     target = None if options.target is None else Target.parse(options.target)
     check_variants(variants, options.scenarios, has_target=target is not None)
-    if target is not None and "--seed" in flag_values(command):
-        raise UserError(
-            "the command's --seed cannot be used with --target, whose rounds use the seeds 0, 1, ...; remove it"
-        )
     default_steps = STEPS if target is None and not options.simulate else 0
     steps = options.steps or default_steps
     script_options = ScriptOptions.parse(command, os.environ)

@@ -1,7 +1,7 @@
 """The charts of a comparison, in a light and a dark theme: bar charts, and curves of losses and validation metrics.
 
 Each scenario gets its own panels, on common scales; each variant has the same colour, marker and dashes in all charts.
-The speeds of a sweep are a line per variant instead.
+The speeds and costs of a sweep are a line per variant instead.
 """
 
 import io
@@ -23,9 +23,9 @@ from heturun.compare.metrics import Curve, Validation
 from heturun.compare.scenarios import scenario_number, scenario_title
 from heturun.compare.sweep import ideal_speeds, sweep_axis
 from heturun.compare.table import Aggregate, speed_unit, why_no_result
-from heturun.compare.units import NO_UNIT, Unit, Units
+from heturun.compare.units import NO_UNIT, PER_CENT, Unit, Units
 from pipeline.core.target import Target
-from pipeline.report.plots import smooth
+from pipeline.report.plots import LEAST_ACCURACY_SPAN, save_figure, smooth, widened
 
 COLOURS = (
     "#4c78a8", "#f58518", "#54a24b", "#e45756", "#b279a2", "#72b7b2", "#9d755d", "#eeca3b", "#ff9da6", "#8e8e8e",
@@ -119,7 +119,7 @@ def draw_charts(aggregates: Sequence[Aggregate], theme: Theme, file_format: str 
         return {}
     images = {}
     for name, rows in _bar_charts(aggregates).items():
-        if name == "speed" and rows and sweep_axis(aggregates):
+        if name != TIME_TO_TARGET and rows and sweep_axis(aggregates):
             images[name] = draw_sweep(aggregates, rows, theme, file_format)
         elif rows:
             images[name] = draw_bars(aggregates, _by_scenario(aggregates), rows, theme, file_format)
@@ -135,7 +135,7 @@ def draw_panels(aggregates: Sequence[Aggregate], names: Collection[str]) -> dict
         return {}
     drawings: dict[str, list[Callable[..., bytes]]] = {}
     for name, rows in _bar_charts(aggregates).items():
-        if name == "speed" and sweep_axis(aggregates):
+        if name != TIME_TO_TARGET and sweep_axis(aggregates):
             drawings[name] = [partial(draw_sweep, aggregates, [bars]) for bars in rows]
         else:
             scenarios = _by_scenario(aggregates)
@@ -267,8 +267,11 @@ def draw_sweep(
                 axes.set_xticks(list(places.values()), [f"{place:g}" for place in places.values()])
             if not bars.as_dots:
                 axes.set_ylim(bottom=0)
+            axes.set_ylim(*_wide_enough(*axes.get_ylim(), bars.unit))
             axes.set(xlabel=sweep_axis(aggregates), ylabel=fill(bars.unit.after(bars.name), 24 if is_narrow else 48))
             axes.grid(alpha=0.2)
+        if aggregates[0].figures.is_simulated and "simulated" not in rows[0].unit.name:
+            panels[0, 0].set_title("Simulated", loc="left")
         _add_legend(figure, lines, columns=len(rows), is_narrow=is_narrow)
         return _saved(figure, file_format)
 
@@ -335,7 +338,12 @@ def _x_limits(values: Sequence[float], bars: Bars, *, margin: float) -> tuple[fl
     if bars.as_dots and values:
         spread = right - min(values) or abs(right) or 1.0
         left = min(values) - (X_MARGIN - 1) * spread
-    return left, left + ((X_MARGIN if bars.as_dots else margin) * (right - left) or 1.0)
+    return _wide_enough(left, left + ((X_MARGIN if bars.as_dots else margin) * (right - left) or 1.0), bars.unit)
+
+
+def _wide_enough(low: float, high: float, unit: Unit) -> tuple[float, float]:
+    """Return the limits of an axis; those of an accuracy are at least five points apart."""
+    return widened(low, high, LEAST_ACCURACY_SPAN / unit.size if unit == PER_CENT else 0.0)
 
 
 def _draw_bar(axes: Any, aggregate: Aggregate, bars: Bars, *, place: int, colour: str, left: float) -> None:
@@ -410,6 +418,7 @@ def draw_curves(
             for axes in all_axes.flat:
                 dashed = axes.axhline(first.level / first.unit.size, color=theme.foreground, ls="--", linewidth=0.8)
             lines["target "] = dashed  # the space keeps it apart from a run of that name
+        all_axes[0, 0].set_ylim(*_wide_enough(*all_axes[0, 0].get_ylim(), first.unit))
         _add_legend(figure, lines, columns=columns, is_narrow=is_narrow)
         return _saved(figure, file_format)
 
@@ -539,7 +548,6 @@ def _panels(
     style |= dict.fromkeys(("font.size", "xtick.labelsize"), small)
     style |= dict.fromkeys(("axes.labelsize", "axes.titlesize", "ytick.labelsize", "legend.fontsize"), large)
     style["figure.constrained_layout.h_pad"] = 0.08  # inches
-    style["pdf.fonttype"] = 42  # publishers refuse the default, Type 3
     with matplotlib.rc_context(style):
         figure = Figure(figsize=size, dpi=DPI, layout="constrained")
         FigureCanvasAgg(figure)
@@ -548,5 +556,5 @@ def _panels(
 
 def _saved(figure: Any, file_format: str) -> bytes:
     drawn = io.BytesIO()
-    figure.savefig(drawn, format=file_format)
+    save_figure(figure, drawn, file_format)
     return drawn.getvalue()

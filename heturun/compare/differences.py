@@ -8,6 +8,7 @@ from heturun.compare.metrics import without_numbers
 from heturun.compare.results import Comparison
 from heturun.compare.scenarios import scenario_label, scenario_name
 from pipeline.core.options.flags import option
+from pipeline.schedules.config import stored_microbatches
 from pipeline.settings import FLAGS
 from pipeline.sync.registry import canonical_sync_name
 
@@ -66,6 +67,34 @@ def differences(comparison: Comparison) -> list[str]:
         if len(labels) > 1:
             lines.append(f"{listed(labels)} have identical heturun settings")
     return lines
+
+
+def partition_lines(comparison: Comparison) -> list[str]:
+    """Return each run's blocks per stage and micro-batches, and say where runs differ; nothing without stages."""
+    by_scenario = defaultdict[str, dict[str, dict[str, None]]](lambda: defaultdict(dict))
+    for result in comparison.results:
+        settings = result.figures.settings
+        if "blocks_per_stage" in settings:
+            text = f"{settings['blocks_per_stage']} and {_microbatches(settings)}"
+            by_scenario[result.trial.scenario][text][result.trial.variant.label] = None
+    if not any("," in str(result.figures.settings.get("blocks_per_stage", "")) for result in comparison.results):
+        return []
+    scenarios_by_line = defaultdict[str, list[str]](list)
+    for scenario, labels_by_text in by_scenario.items():
+        line = f"{next(iter(labels_by_text))} for all runs"
+        if len(labels_by_text) > 1:
+            line = "the runs differ: " + describe_groups({text: list(each) for text, each in labels_by_text.items()})
+        scenarios_by_line[line].append(scenario_label(scenario))
+    if len(scenarios_by_line) == 1:
+        return list(scenarios_by_line)
+    return [f"{listed(scenarios)}: {line}" for line, scenarios in scenarios_by_line.items()]
+
+
+def _microbatches(settings: Mapping[str, Any]) -> str:
+    count = settings.get("microbatch_counts") or settings.get("microbatches")
+    if count is None and "batch_size" in settings:  # a real run that has taken the default
+        count = stored_microbatches({"batch_sizes": None, "microbatches": None, "pipeline": None, **settings})
+    return "whole batches" if _text(count or 1) == "1" else f"{_text(count)} micro-batches"
 
 
 def _call_majority_the_others(labels_by_text: dict[str, list[str]]) -> None:
@@ -148,7 +177,7 @@ def _values_by_label(comparison: Comparison) -> dict[str, dict[str, tuple[str, .
     """Return the values that each setting has had in a run's trials, except settings that the comparison varies."""
     values_by_label: dict[str, dict[str, tuple[str, ...]]] = {}
     has_rounds = any(result.trial.round > 1 for result in comparison.results)
-    varies_seed = comparison.target is not None if comparison.command else has_rounds
+    varies_seed = has_rounds or (bool(comparison.command) and comparison.target is not None)
     for result in comparison.results:
         settings = dict(result.figures.settings)
         if result.trial.scenario:

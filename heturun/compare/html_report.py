@@ -216,7 +216,7 @@ def _method(comparison: Comparison) -> str:
         if comparison.steps:
             length = f"{comparison.steps} measured steps after {comparison.warmup} warm-up steps"
         sentences.append(f"{rounds} of {length}.")
-        if comparison.target is not None:
+        if comparison.target is not None or (comparison.is_simulated and comparison.rounds > 1):
             sentences.append("Each round has its own seed.")
         if comparison.stops_at_target:
             sentences.append("A trial stops at the target.")

@@ -3,6 +3,7 @@
 import math
 import re
 from collections.abc import Callable, Sequence
+from itertools import batched, chain
 from operator import attrgetter
 from statistics import median
 from textwrap import wrap
@@ -10,11 +11,16 @@ from typing import NamedTuple
 
 from heturun.compare.csv_files import Cell, csv_text
 from heturun.compare.scenarios import scenario_label, scenario_name
-from heturun.compare.table import MISSING, Aggregate, number_text, run_name, speed_unit, why_no_result
+from heturun.compare.sweep import sweep_axis
+from heturun.compare.table import MISSING, Aggregate, Numbers, run_name, speed_unit, why_no_result
 
 WIDTH = 100  # columns of a terminal
 GAP = "   "  # between two scenarios
 LONGEST_NAME = 16  # if a scenario's name is longer, the scenarios are numbered, and explained below the matrix
+PAGE_CHARACTERS = 64  # digits of 10 points in the 345 points of an article's text, less the margins of a column
+COLUMN_GAP = 3  # in such digits
+LONGEST_RUN = 26  # a longer label takes several lines
+NARROWEST_LEGEND = 40
 LATEX = {
     **{sign: f"\\{sign}" for sign in "#$%&_{}"},
     **{"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}", "|": r"\textbar{}"},
@@ -27,7 +33,16 @@ class Quantity(NamedTuple):
 
     title: str
     value: Callable[[Aggregate], float | None]
-    text: Callable[[float], str] = number_text
+    text: Callable[[float], str]
+
+    @classmethod
+    def of(
+        cls, title: str, value: Callable[[Aggregate], float | None], aggregates: Sequence[Aggregate], digits: int = 3
+    ) -> Quantity:
+        """Return the quantity with one number of decimals for all these rows."""
+        return cls(
+            title, value, Numbers.fitted(lambda number: [number(value(row), digits=digits) for row in aggregates])
+        )
 
 
 class Matrix:
@@ -70,23 +85,33 @@ class Matrix:
         return csv_text(rows)
 
     def as_latex(self) -> str:
-        """Return a `tabular` that needs the package booktabs, with the legend in its last row."""
-        span = len(self._quantities)
-        columns = 1 + span * len(self._scenarios)
-        lines = ["% Needs \\usepackage{booktabs}.", f"\\begin{{tabular}}{{l{'r' * (columns - 1)}}}", "\\toprule"]
-        if any(self._scenarios):
-            headings = [f"\\multicolumn{{{span}}}{{c}}{{{_latex(text)}}}" for text in self._headings.values()]
-            lines.append(f" & {' & '.join(headings)} \\\\")
-            lines.append("".join(f"\\cmidrule(lr){{{at}-{at + span - 1}}}" for at in range(2, columns + 1, span)))
-        lines.append(_latex_row(["run", *[quantity.title for quantity in self._quantities] * len(self._scenarios)]))
-        lines.append("\\midrule")
-        for run in self._runs:
-            cells = [cell for scenario in self._scenarios for cell in self._cells(run, scenario)]
-            lines.append(_latex_row([self._name(run), *cells]))
-        lines.append("\\bottomrule")
-        for sentence in self._legend():
-            for line in wrap(sentence, WIDTH):
-                lines.append(f"\\multicolumn{{{columns}}}{{l}}{{\\footnotesize {_latex(line)}}} \\\\")
+        """Return a `tabular` for the package booktabs: a column per scenario, and the quantities below each other.
+
+        Scenarios that do not fit on a page beside each other continue below, and the legend comes last.
+        """
+        names = [wrap(self._name(run), LONGEST_RUN) for run in self._runs]
+        name_width = max(len(text) for text in (*chain(*names), *(each.title for each in self._quantities)))
+        cells = {scenario: [self._cells(run, scenario) for run in self._runs] for scenario in self._scenarios}
+        cell_width = max(map(len, (*self._headings.values(), *chain(*chain(*cells.values())))))
+        fitting = max(1, (PAGE_CHARACTERS - name_width) // (cell_width + COLUMN_GAP))
+        across = math.ceil(len(cells) / math.ceil(len(cells) / fitting))
+        lines = ["% Needs \\usepackage{booktabs}.", f"\\begin{{tabular}}{{l{'r' * across}}}", "\\toprule"]
+        for block in batched(self._scenarios, across, strict=False):
+            if any(block):
+                axis = wrap(sweep_axis(self._aggregates) or "scenario", PAGE_CHARACTERS - name_width)
+                lines += [f" & \\multicolumn{{{across}}}{{c}}{{{_latex(line)}}} \\\\" for line in axis]
+                lines.append(f"\\cmidrule(l){{2-{across + 1}}}")
+                lines += [_latex_row(["run", *(self._headings[scenario] for scenario in block)]), "\\midrule"]
+            for number, quantity in enumerate(self._quantities):
+                lines.append(f"\\emph{{{_latex(quantity.title)}}} \\\\")
+                for row, (*first_lines, last_line) in enumerate(name or [""] for name in names):
+                    lines += [_latex_row([line]) for line in first_lines]
+                    lines.append(_latex_row([last_line, *(cells[scenario][row][number] for scenario in block)]))
+                lines.append("\\midrule")
+        lines[-1] = "\\bottomrule"
+        width = max(NARROWEST_LEGEND, name_width + across * (cell_width + COLUMN_GAP))
+        for line in chain(*(wrap(sentence, width) for sentence in self._legend())):
+            lines.append(f"\\multicolumn{{{across + 1}}}{{l}}{{\\footnotesize {_latex(line)}}} \\\\")
         return "\n".join([*lines, "\\end{tabular}", ""])
 
     def _name(self, run: str) -> str:
@@ -128,17 +153,17 @@ def _quantities(aggregates: Sequence[Aggregate]) -> list[Quantity]:
     """Return the speed, the factor over the first run, and the first measure of quality that any run has."""
     first = aggregates[0]
     quantities = [
-        Quantity(speed_unit(first).name, attrgetter("figures.samples_per_s")),
+        Quantity.of(speed_unit(first).name, attrgetter("figures.samples_per_s"), aggregates),
         Quantity("factor", attrgetter("speed_up"), "{:.2f}x".format),
     ]
     qualities = [
-        Quantity("val. loss", attrgetter("figures.validation")),
-        Quantity("loss", attrgetter("loss")),
-        Quantity("progress", attrgetter("figures.progress")),
+        Quantity.of("val. loss", attrgetter("figures.validation"), aggregates),
+        Quantity.of("loss", attrgetter("loss"), aggregates),
+        Quantity.of("progress", attrgetter("figures.progress"), aggregates),
     ]
     if first.to_target is not None:
         metric = first.to_target.target.metric
-        qualities.insert(0, Quantity(first.units.of_metric(metric).after(metric), _final_value, "{:.4g}".format))
+        qualities.insert(0, Quantity.of(first.units.of_metric(metric).after(metric), _final_value, aggregates, 4))
     known = [each for each in qualities if any(each.value(row) is not None for row in aggregates)]
     return quantities + known[:1]
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from heturun.compare.differences import describe_setups, differences, warning_lines
+from heturun.compare.differences import describe_setups, differences, partition_lines, warning_lines
 from heturun.compare.results import Comparison
 from heturun.compare.table import Aggregate
 from heturun.compare.verdicts import ONE_ROUND, UNRANKED, caveats, conclusions, partial_notice
@@ -22,8 +22,10 @@ class Notes(NamedTuple):
 
     @classmethod
     def of(cls, comparison: Comparison, aggregates: Sequence[Aggregate]) -> Notes:
+        partitions = {"Blocks per stage, and micro-batches per batch": partition_lines(comparison)}
         if comparison.is_simulated:  # without noise, there is nothing to test
-            return cls(partial_notice(comparison), [SIMULATED], [], [], {"Assumptions": warning_lines(comparison)})
+            lists = {**partitions, "Assumptions": warning_lines(comparison)}
+            return cls(partial_notice(comparison), [SIMULATED], [], [], lists)
         sentences = conclusions(aggregates)
         has_one_round = all(result.trial.round == 1 for result in comparison.all_results)
         if comparison.command and has_one_round and ONE_ROUND in sentences:
@@ -31,7 +33,8 @@ class Notes(NamedTuple):
         if comparison.command and any(UNRANKED in sentence for sentence in sentences):
             remedy = "More --rounds" if comparison.target is None else "More --rounds, or a smaller --eval-steps,"
             sentences.append(f"{remedy} may settle the order of the runs that cannot be ranked.")
-        lists = {"Differences in the settings": differences(comparison), "Warnings": warning_lines(comparison)}
+        lists = {"Differences in the settings": differences(comparison), **partitions}
+        lists["Warnings"] = warning_lines(comparison)
         return cls(partial_notice(comparison), sentences, describe_setups(comparison), caveats(aggregates), lists)
 
     def paragraphs(self, escape: Callable[[str], str] = str) -> list[str]:

@@ -4,7 +4,8 @@
                allreduce  preduce  adpsgd    in the second
     round 2    allreduce  preduce  adpsgd    ...
 
-Variants are interleaved so that a busy period of the machine affects all of them alike.
+Variants are interleaved so that a busy period of the machine affects all of them alike. They share a round's seed,
+which counts up from the command's --seed.
 """
 
 from collections.abc import Mapping, Sequence
@@ -147,7 +148,7 @@ class Comparison:
     Attributes:
         launcher: heturun's own options; if they were stored, with digests in place of the values of --env.
         steps: the measured steps after the warm-up; 0 if the command says how long a run is.
-        target: the --target; if it is set, each round has its own seed.
+        target: the --target.
         stops_at_target: whether a trial ends at the first validation that meets the target.
         preset: the flags of the command's --preset.
         results: the trials' results, in the order of the trials.
@@ -205,10 +206,11 @@ class Comparison:
                 flags += ["--disp-batches", str(max(1, total // WINDOWS))]
             if uses_api(self.command) and "--epochs" not in typed:
                 flags += ["--epochs", str(total)]  # `fit` trains one epoch by default, which may have too few steps
-        if self.target is not None:
-            flags += ["--seed", str(trial.round - 1)]
-            if not self.as_threads:  # as threads, a job with several stages cannot save
-                flags += ["--checkpoint", f"{directory}/{CHECKPOINT}", "--resume"]
+        first_seed = typed.get("--seed") or self.preset.get("--seed") or "0"
+        if (self.target is not None or trial.round > 1) and first_seed.isdecimal():  # else the script refuses it
+            flags += ["--seed", str(int(first_seed) + trial.round - 1)]
+        if self.target is not None and not self.as_threads:  # as threads, a job with several stages cannot save
+            flags += ["--checkpoint", f"{directory}/{CHECKPOINT}", "--resume"]
         flags += ["--out", directory, "--runs", f"{directory}/tensorboard", "--metrics", f"{directory}/{METRICS_FILE}"]
 
         launcher = [*self.launcher, f"--env={TRIAL}=1"]

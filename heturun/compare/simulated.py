@@ -59,7 +59,8 @@ def _simulate(trial: Trial, comparison: Comparison) -> Result:
         trained_s=seconds,
         trained_samples=seconds * prediction["samples_per_s"],
         sent_bytes=sum(nbytes for _, _, nbytes in prediction["links"]),
-        peak_bytes=sum(worker["memory_bytes"] for worker in prediction["workers"]) or None,
+        peak_bytes=sum(worker["memory_bytes"] or 0 for worker in prediction["workers"]) or None,
+        settings={"blocks_per_stage": prediction["partition"], "microbatches": prediction["microbatches"]},
         warnings=tuple(prediction["notes"]),
     )
     return Result(trial=trial, figures=figures, version=VERSION)

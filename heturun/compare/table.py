@@ -20,6 +20,7 @@ from heturun.compare.units import NO_UNIT, Unit, Units
 from pipeline.core.io.markdown import escape_markdown
 from pipeline.core.target import Target
 
+MORE_DECIMALS = 2  # the most that a column gets for its smallest figure
 MISSING = "n/a"
 
 
@@ -182,7 +183,7 @@ class Column(NamedTuple):
 
     title: str
     meaning: str
-    cell: Callable[[Aggregate], str]
+    cell: Callable[[Aggregate, Numbers], str]
     numbers: bool = True
     unit: Callable[[Aggregate], Unit] = lambda aggregate: NO_UNIT
 
@@ -190,7 +191,7 @@ class Column(NamedTuple):
 def _column_in(
     unit: Callable[[Aggregate], Unit], title: str, meaning: str, value: Callable[[RunMetrics], float | None]
 ) -> Column:
-    return Column(title, meaning, lambda row: number_text(value(row.figures), unit(row).size), unit=unit)
+    return Column(title, meaning, lambda row, number: number(value(row.figures), unit(row).size), unit=unit)
 
 
 TIME = attrgetter("units.time")
@@ -202,17 +203,42 @@ def _metric_unit(aggregate: Aggregate) -> Unit:
     return NO_UNIT if aggregate.to_target is None else aggregate.units.of_metric(aggregate.to_target.target.metric)
 
 
-def number_text(value: float | None, unit: float = 1.0) -> str:
-    """Format with three significant digits, or as an integer from 100 on; None is empty."""
-    if value is None:
-        return ""
-    return f"{value / unit:,.0f}" if abs(value / unit) >= 100 else f"{value / unit:.3g}"
+class Numbers:
+    """Formats the figures of one column, all with one number of decimals.
+
+    The largest figure gets three significant digits, and the smallest at least two, within `MORE_DECIMALS`.
+
+    >>> numbers = Numbers.fitted(lambda number: [number(value) for value in (98.76, 7.0, None)])
+    >>> numbers(98.76), numbers(7.0), numbers(None)
+    ('98.8', '7.0', '')
+    """
+
+    def __init__(self) -> None:
+        self._decimals = 0
+        self._noted: list[tuple[float, int]] = []
+
+    @classmethod
+    def fitted(cls, write_column: Callable[[Numbers], object]) -> Numbers:
+        """Return the format for the figures that `write_column` passes to its argument."""
+        numbers = cls()
+        write_column(numbers)
+        noted = [(abs(value), digits) for value, digits in numbers._noted if value and math.isfinite(value)]
+        if not all(float(value).is_integer() for value, _ in noted):
+            largest, digits = max(noted)
+            least = digits - 1 - math.floor(math.log10(largest))
+            for_smallest = 1 - math.floor(math.log10(min(noted)[0]))
+            numbers._decimals = max(0, least, min(for_smallest, max(0, least) + MORE_DECIMALS))
+        return numbers
+
+    def __call__(self, value: float | None, unit: float = 1.0, *, digits: int = 3, sign: str = "") -> str:
+        if value is None:
+            return ""
+        self._noted.append((value / unit, digits))
+        return f"{value / unit:{sign},.{self._decimals}f}"
 
 
-def _percent(value: float | None) -> str:
-    if value is None:
-        return ""
-    return f"{value:.0%}" if value >= 0.01 else f"{value:.2%}"
+def _percent(value: float | None, number: Numbers) -> str:
+    return "" if value is None else f"{number(value, 0.01, digits=2)}%"
 
 
 def speed_unit(aggregate: Aggregate) -> Unit:
@@ -231,16 +257,14 @@ def run_name(aggregate: Aggregate) -> str:
     return f"{aggregate.label} ({mark})" if mark else aggregate.label
 
 
-def _speed(aggregate: Aggregate) -> str:
+def _speed(aggregate: Aggregate, number: Numbers) -> str:
     spread = (
-        f" ({number_text(min(aggregate.speeds))} to {number_text(max(aggregate.speeds))})"
-        if len(aggregate.speeds) > 1
-        else ""
+        f" ({number(min(aggregate.speeds))} to {number(max(aggregate.speeds))})" if len(aggregate.speeds) > 1 else ""
     )
-    return number_text(aggregate.figures.samples_per_s) + spread
+    return number(aggregate.figures.samples_per_s) + spread
 
 
-def _speed_up(aggregate: Aggregate) -> str:
+def _speed_up(aggregate: Aggregate, number: Numbers) -> str:
     return "" if aggregate.speed_up is None else f"{aggregate.speed_up:.2f}x"
 
 
@@ -254,14 +278,12 @@ def _with_range(values: Sequence[float], text: Callable[[float], str]) -> str:
     return f"{text(median(values))} ({text(min(values))} to {text(max(values))})"
 
 
-def _cost(costs: ByRound, unit: Unit) -> str:
+def _cost(costs: ByRound, unit: Unit, number: Numbers) -> str:
     """Format the rounds' costs to the target; a round that has missed the target counts as the most expensive."""
-    return _with_range(
-        list(costs.values()), lambda cost: "missed" if cost == math.inf else number_text(cost, unit.size)
-    )
+    return _with_range(list(costs.values()), lambda cost: "missed" if cost == math.inf else number(cost, unit.size))
 
 
-def _reached(runs: TargetRuns, unit: Unit) -> str:
+def _reached(runs: TargetRuns, unit: Unit, number: Numbers) -> str:
     outcomes = runs.outcomes
     parts = [f"{outcomes[Outcome.REACHED]} of {len(runs.seconds)}"] if runs.seconds else []
     for unknown in (Outcome.FAILED, Outcome.UNFINISHED, Outcome.UNRECORDED):
@@ -270,30 +292,30 @@ def _reached(runs: TargetRuns, unit: Unit) -> str:
     return ", ".join(parts)
 
 
-def _equal_samples(aggregate: Aggregate) -> str:
+def _equal_samples(aggregate: Aggregate, number: Numbers) -> str:
     if aggregate.equal_samples is None:
         return ""
     samples, loss = aggregate.equal_samples
-    return f"{number_text(loss)} at {samples:,.0f}"
+    return f"{number(loss)} at {samples:,.0f}"
 
 
-def _state(aggregate: Aggregate) -> str:
+def _state(aggregate: Aggregate, number: Numbers) -> str:
     if not aggregate.figures.is_unfinished:
         return ""
     return "figures so far" if aggregate.figures.trained_s else "nothing yet"
 
 
-def _sooner(runs: TargetRuns, unit: Unit) -> str:
+def _sooner(runs: TargetRuns, unit: Unit, number: Numbers) -> str:
     return "" if runs.times_sooner is None else f"{runs.times_sooner:.2f}x"
 
 
-def _difference(runs: TargetRuns, unit: Unit) -> str:
+def _difference(runs: TargetRuns, unit: Unit, number: Numbers) -> str:
     if runs.difference is None:
         return ""
     difference, margin, samples = runs.difference
-    text = f"{difference / unit.size:+.2g}"
+    text = number(difference, unit.size, digits=2, sign="+")
     if margin is not None:
-        text += f" ± {margin / unit.size:.2g}"
+        text += f" ± {number(margin, unit.size, digits=2)}"
     if samples is not None:
         text += f" at {samples:,.0f} samples"
     return text
@@ -302,11 +324,14 @@ def _difference(runs: TargetRuns, unit: Unit) -> str:
 def _target_column(
     title: str,
     meaning: str,
-    cell: Callable[[TargetRuns, Unit], str],
+    cell: Callable[[TargetRuns, Unit, Numbers], str],
     unit: Callable[[Aggregate], Unit] = lambda row: NO_UNIT,
 ) -> Column:
     return Column(
-        title, meaning, lambda row: "" if row.to_target is None else cell(row.to_target, unit(row)), unit=unit
+        title,
+        meaning,
+        lambda row, number: "" if row.to_target is None else cell(row.to_target, unit(row), number),
+        unit=unit,
     )
 
 
@@ -315,13 +340,13 @@ TARGET_COLUMNS = (
     _target_column(
         "time to target",
         "training time until validation first reaches the target: median over the seeds, and range",
-        lambda runs, unit: _cost(runs.seconds, unit),
+        lambda runs, unit, number: _cost(runs.seconds, unit, number),
         TIME,
     ),
     _target_column(
         "previous validation",
         "training time at the preceding validation, or 0; the target was reached between the two validations",
-        lambda runs, unit: _cost(runs.times.earliest, unit),
+        lambda runs, unit, number: _cost(runs.times.earliest, unit, number),
         TIME,
     ),
     _target_column(
@@ -333,18 +358,18 @@ TARGET_COLUMNS = (
     _target_column(
         "samples to target",
         "samples that all pipelines processed until the target was reached",
-        lambda runs, unit: _cost(runs.costs(lambda validation: validation.samples), unit),
+        lambda runs, unit, number: _cost(runs.costs(lambda validation: validation.samples), unit, number),
     ),
     _target_column(
         "sent to target",
         "data that the replicas exchanged until the target was reached",
-        lambda runs, unit: _cost(runs.costs(lambda validation: validation.sent_bytes), unit),
+        lambda runs, unit, number: _cost(runs.costs(lambda validation: validation.sent_bytes), unit, number),
         TRAFFIC,
     ),
     _target_column(
         "final value",
         "the target's metric at the last validation",
-        lambda runs, unit: _with_range(runs.final_values, lambda value: f"{value / unit.size:.4g}"),
+        lambda runs, unit, number: _with_range(runs.final_values, lambda value: number(value, unit.size, digits=4)),
         _metric_unit,
     ),
     _target_column(
@@ -366,21 +391,27 @@ RUN_COLUMNS = (
     Column(
         "progress",
         "samples/s times the sample efficiency, which is an estimate from small models",
-        lambda s: number_text(s.figures.progress),
+        lambda s, number: number(s.figures.progress),
     ),
-    Column("step (ms)", "time per optimiser step, after the warm-up", lambda s: number_text(s.figures.step_s, 1e-3)),
+    Column("step (ms)", "time per optimiser step, after the warm-up", lambda s, number: number(s.figures.step_s, 1e-3)),
     _column_in(
         TIME,
         "time",
         "training time of the whole run, without start-up, validations and checkpoints",
         attrgetter("trained_s"),
     ),
-    Column("samples", "total samples processed by all pipelines", lambda s: number_text(s.figures.trained_samples)),
-    Column("idle", "fraction of the whole run in which workers did not compute", lambda s: _percent(s.figures.bubble)),
+    Column("samples", "total samples processed by all pipelines", lambda s, number: number(s.figures.trained_samples)),
     Column(
-        "sync wait", "fraction of the whole run spent synchronising with replicas", lambda s: _percent(s.figures.waited)
+        "idle",
+        "fraction of the whole run in which workers did not compute",
+        lambda s, number: _percent(s.figures.bubble, number),
     ),
-    Column("group size", "mean number of replicas per averaging group", lambda s: number_text(s.figures.group)),
+    Column(
+        "sync wait",
+        "fraction of the whole run spent synchronising with replicas",
+        lambda s, number: _percent(s.figures.waited, number),
+    ),
+    Column("group size", "mean number of replicas per averaging group", lambda s, number: number(s.figures.group)),
     _column_in(
         TRAFFIC,
         "sent between replicas",
@@ -394,24 +425,24 @@ RUN_COLUMNS = (
         attrgetter("sent_bytes"),
     ),
     _column_in(MEMORY, "memory", "sum of all workers' peak memory", attrgetter("peak_bytes")),
-    Column("final loss", "mean training loss over the last tenth of the run", lambda s: number_text(s.loss)),
+    Column("final loss", "mean training loss over the last tenth of the run", lambda s, number: number(s.loss)),
     Column(
         "loss at equal time",
         "training loss at the time when the fastest run finished",
-        lambda s: number_text(s.equal_loss),
+        lambda s, number: number(s.equal_loss),
     ),
-    Column("validation loss", "loss of the last validation", lambda s: number_text(s.figures.validation)),
+    Column("validation loss", "loss of the last validation", lambda s, number: number(s.figures.validation)),
     Column("loss at equal samples", "validation loss at a sample count that all runs reached", _equal_samples),
     Column(
         "failed",
         "exit status and error of a run; a run that diverged counts as having missed the target",
-        lambda s: s.why,
+        lambda s, _: s.why,
         numbers=False,
     ),
 )
 COLUMNS = (*TARGET_COLUMNS, *RUN_COLUMNS)
-RUN = Column("run", "", run_name, numbers=False)
-SCENARIO = Column("scenario", "", lambda s: scenario_label(s.scenario), numbers=False)
+RUN = Column("run", "", lambda s, _: run_name(s), numbers=False)
+SCENARIO = Column("scenario", "", lambda s, _: scenario_label(s.scenario), numbers=False)
 
 
 def table_cells(
@@ -419,15 +450,20 @@ def table_cells(
 ) -> tuple[list[Column], list[list[str]]]:
     """Return those `wanted` columns that are not empty, with the units in their titles, and the rows of cells."""
     columns = []
+    cells = []
     for column in wanted:
-        if any(map(column.cell, aggregates)):
+        texts = _texts(column, aggregates)
+        if any(texts):
             columns.append(column._replace(title=column.unit(aggregates[0]).after(column.title)))
-    return columns, [[_cell(column, aggregate) for column in columns] for aggregate in aggregates]
+            cells.append([MISSING if column.numbers and not text else text for text in texts])
+    return columns, [[texts[row] for texts in cells] for row in range(len(aggregates))]
 
 
-def _cell(column: Column, aggregate: Aggregate) -> str:
-    text = column.cell(aggregate)
-    return MISSING if column.numbers and not text else text
+def _texts(column: Column, aggregates: Sequence[Aggregate]) -> list[str]:
+    def write(number: Numbers) -> list[str]:
+        return [column.cell(aggregate, number) for aggregate in aggregates]
+
+    return write(Numbers.fitted(write))
 
 
 def markdown(aggregates: Sequence[Aggregate]) -> str:

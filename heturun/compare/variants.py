@@ -108,7 +108,7 @@ def check_variants(variants: Sequence[Variant], scenarios: Sequence[str], *, has
         raise UserError(f"two scenarios have the label {twice}; rename one of them")
     taken = {name: f"heturun compare sets it; {instead}" for name, instead in SET_HERE.items()}
     if has_target:
-        taken["--seed"] = "with --target, the rounds use the seeds 0, 1, ...; remove the option"
+        taken["--seed"] = "with --target, the runs of a round share its seed; set the first seed in the command"
     of_scenarios = {}
     for scenario in scenarios:
         name = scenario_name(scenario)

@@ -152,9 +152,13 @@ def _report(started: _Started, prediction: Prediction, notes: Sequence[str], *, 
     placement = started.attempt.placement
     efficiency = efficiency_of(settings, placement, prediction)
     shortage = _memory_shortage(prediction, started.attempt.memory_bytes)
+    if not _has_activations(started.attempt):  # the weights alone would pass for the peak
+        workers = tuple(replace(worker, memory_bytes=None) for worker in prediction.workers)
+        prediction = replace(prediction, workers=workers)
     partition = _partition_text(started.attempt)
+    microbatches = ",".join(map(str, settings.microbatch_counts or [settings.num_microbatches]))
     if as_json:
-        remarks = {"partition": partition, "fits": not shortage, "notes": notes}
+        remarks = {"partition": partition, "microbatches": microbatches, "fits": not shortage, "notes": notes}
         return json.dumps(prediction.to_values() | _progress_values(prediction, efficiency) | remarks)
     title = (
         f"{settings.pipeline}, {placement.shape_text}, "
@@ -164,6 +168,7 @@ def _report(started: _Started, prediction: Prediction, notes: Sequence[str], *, 
         title += f", --accumulate {settings.accumulate}"
     by_worker = prediction.is_unequal or bool(settings.microbatch_counts)
     lines = [*_progress_lines(prediction, efficiency), f"partition              {partition}   (blocks per stage)"]
+    lines.append(f"micro-batches          {microbatches}   (per batch)")
     report = format_prediction(prediction, title, by_worker=by_worker, below_speed=lines)
     return "\n".join(filter(None, [report, *notes, shortage]))
 
@@ -190,9 +195,17 @@ def _assumptions(attempt: Attempted, measured: Profile | None) -> list[str]:
             f"the profile has micro-batches of {measured.conditions.batch} samples, and this run has {samples}; "
             "compute time is assumed to scale linearly"
         )
+        if attempt.settings.profile:
+            lines[-1] += "; for a real run like this one, remove --profile"
+    if not _has_activations(attempt):
+        lines.append("the profile lacks the activations' sizes, so memory is unknown; heturun profile measures them")
     if _low_rank_share(attempt.settings) < 1 and attempt.placement.num_pipelines > 1:
         lines.append(f"the low-rank factors are assumed to be those of {LOW_RANK_SIDE} x {LOW_RANK_SIDE} matrices")
     return lines
+
+
+def _has_activations(attempt: Attempted) -> bool:
+    return all(block.activation_bytes is not None for block in attempt.costs.blocks)
 
 
 def _unbalanced_servers(job: TimedJob) -> list[str]:
@@ -206,7 +219,7 @@ def _unbalanced_servers(job: TimedJob) -> list[str]:
 def _memory_shortage(prediction: Prediction, limits: Sequence[float]) -> str:
     """Return a line on the first device that has too little memory; "" if there is none."""
     for worker, limit in zip(prediction.workers, limits, strict=True):
-        if worker.memory_bytes > limit:
+        if worker.memory_bytes is not None and worker.memory_bytes > limit:
             return (
                 f"the job does not fit in memory: {worker.device} needs {human_bytes(worker.memory_bytes)}, but has "
                 f"{human_bytes(limit)}"
@@ -377,7 +390,8 @@ def _start(
     if settings.has_script_batch_to_cut:
         is_built_in = find_model(settings.model) is not None
         normalises = measured is not None and is_built_in and has_batch_norm(check_model(settings, measured))
-        counts = script_counts(settings, workers=max(placement.depths), has_batch_norm=normalises)
+        with_scaled_profile = replace(settings, profile=None)  # a real run would keep the profile's micro-batches
+        counts = script_counts(with_scaled_profile, workers=max(placement.depths), has_batch_norm=normalises)
         candidates = list(map(settings.trying_microbatches, counts))
     for settings in candidates:
         if settings.cuda_graphs == "auto":

@@ -13,6 +13,7 @@ from pipeline.analysis.wait_analysis import (
     analyse_spans,
     causes_of_waiting,
     recorded_spans,
+    with_stalls,
 )
 from pipeline.analysis.what_if import Resimulate, gains, planned_bubble, speed
 from pipeline.core.trace import Span, bubble_fraction, kind, steady_part, write_chrome_trace
@@ -103,7 +104,7 @@ def read_run(directory: Path) -> RecordedRun:
         reports=reports,
         within_s=within_s,
         spans=spans,
-        history=history,
+        history=with_stalls(history, (mark for report in reports for mark in report.marks)),
         settings=recordings[0].settings,
         is_unequal=recordings[0].is_unequal,
     )
@@ -134,6 +135,8 @@ def _table(runs: Sequence[RecordedRun]) -> Iterator[str]:
     for worker_id in sorted({worker_id for run in runs for worker_id in run.history}):
         name = f"pipeline {worker_id[0]} stage {worker_id[1]}"
         rows.append((f"{name}: compute ms per micro-batch", _of(worker_id, _compute_ms), "{:.2f}".format))
+        if any(entry.stalls for run in runs for entry in run.history.get(worker_id, ())):
+            rows.append((f"{name}: stalled ms per micro-batch", _of(worker_id, _stalled_ms), "{:.2f}".format))
         rows.append((f"{name}: waits", _of(worker_id, _waiting), "{:.1%}".format))
     width = max(12, *(len(run.name) + 2 for run in runs))
     yield " " * 48 + "".join(f"{run.name:>{width}}" for run in runs)
@@ -156,6 +159,10 @@ def _of(worker_id: WorkerId, value: Callable[[Sequence[TimedAction]], float]) ->
 
 def _compute_ms(entries: Sequence[TimedAction]) -> float:
     return 1e3 * sum(entry.compute_s for entry in entries) / len({entry.action.microbatch for entry in entries})
+
+
+def _stalled_ms(entries: Sequence[TimedAction]) -> float:
+    return 1e3 * sum(entry.stalled_s for entry in entries) / len({entry.action.microbatch for entry in entries})
 
 
 def _waiting(entries: Sequence[TimedAction]) -> float:

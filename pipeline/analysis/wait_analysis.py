@@ -15,19 +15,20 @@ each wait is followed transitively to a worker that was working meanwhile:
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from math import inf
 from statistics import median
 from typing import NamedTuple
 
 from pipeline.core.actions import Action, Op, parse
-from pipeline.core.trace import Span
+from pipeline.core.trace import STALL, Span
 from pipeline.schedules.validator import MessageKey, WorkerId, collective_key, message_key, participants
 
 MAX_MICROBATCHES = 500  # micro-batches analysed
 NOISE = 0.01  # fraction of the total time attributed to clock error and noise
 NO_WAIT_S = 1e-4  # a GPU records a shorter span for an action that does nothing
 AVERAGING = "replicas look for partners, or average weights"
+STALLED = "a worker is in a stall that --hetero has injected"
 
 
 class TimedAction(NamedTuple):
@@ -38,6 +39,7 @@ class TimedAction(NamedTuple):
         peer, left: the worker that this action depended on, and when that worker finished its part.
         travel: the transfer time from `peer`.
         until: when the waiting ended.
+        stalls: the start and end of each delay that --hetero has injected after that.
     """
 
     action: Action
@@ -49,14 +51,19 @@ class TimedAction(NamedTuple):
     travel: float = 0.0
     peer: WorkerId | None = None
     early: bool = False  # whether this is an all-reduce that only needed the other replicas to have started it
+    stalls: tuple[tuple[float, float], ...] = ()
 
     @property
     def waited_s(self) -> float:
         return max(0.0, self.until - self.start)
 
     @property
+    def stalled_s(self) -> float:
+        return sum(end - start for start, end in self.stalls)
+
+    @property
     def compute_s(self) -> float:
-        return self.over - self.start - self.waited_s
+        return self.over - self.start - self.waited_s - self.stalled_s
 
     @property
     def cost_s(self) -> float:
@@ -114,6 +121,23 @@ def analyse_spans(spans: Iterable[Span], *, is_unequal: bool = False) -> History
         return timed._replace(until=end) if traits.needs_others else timed
 
     return {worker_id: [entry(worker_id, span) for span in spans] for worker_id, spans in complete.items()}
+
+
+def with_stalls(history: History, marks: Iterable[Span]) -> History:
+    """Return the history with the injected stalls among a run's `marks`."""
+    stalls = defaultdict[WorkerId, list[tuple[float, float]]](list)
+    for mark in sorted(marks, key=lambda mark: mark.start):
+        if mark.action == STALL:
+            stalls[mark[:2]].append((mark.start, mark.end))
+
+    def marked(worker_id: WorkerId, entry: TimedAction) -> TimedAction:
+        own = stalls[worker_id]
+        begin = max(entry.start, entry.until)
+        first = bisect_right(own, begin, key=lambda stall: stall[1])
+        inside = takewhile(lambda stall: stall[0] < entry.over, own[first:])
+        return entry._replace(stalls=tuple((max(begin, start), min(entry.over, end)) for start, end in inside))
+
+    return {worker_id: [marked(worker_id, entry) for entry in entries] for worker_id, entries in history.items()}
 
 
 def recorded_spans(history: History) -> list[Span]:
@@ -264,7 +288,7 @@ def _typical_travel(
 
 
 class Cause(NamedTuple):
-    """A cause of waiting: an activity of `peer`, or of the network if `peer` is None."""
+    """A cause of waiting: an activity of `peer`, or of no particular worker if `peer` is None."""
 
     peer: WorkerId | None
     what: str
@@ -294,8 +318,11 @@ def causes_of_waiting(history: History) -> Mapping[Cause, float]:
             yield from of_worker(entry.peer, begin, left, depth - 1)
         if max(begin, left) < until:
             yield Cause(None, _on_the_way(entry.action)), until - max(begin, left)
-        if max(begin, until) < end:
-            yield Cause(worker_id, _doing(entry.action)), end - max(begin, until)
+        stalled_s = sum(max(0.0, min(end, stop) - max(begin, start)) for start, stop in entry.stalls)
+        if stalled_s:
+            yield Cause(None, STALLED), stalled_s
+        if max(begin, until) + stalled_s < end:
+            yield Cause(worker_id, _doing(entry.action)), end - max(begin, until) - stalled_s
 
     by_cause: Counter[Cause] = Counter()
     for worker_id, entries in history.items():

@@ -82,7 +82,7 @@ def planned(history: History) -> list[Span]:
     times: defaultdict[Op, list[float]] = defaultdict(list)
     for entries in history.values():
         for entry in entries:
-            times[entry.action.op].append(entry.cost_s)
+            times[entry.action.op].append(entry.cost_s - entry.stalled_s)
     mean_s = {op: fmean(durations) for op, durations in times.items() if op.traits.computes}
     programs = {worker_id: iter([entry.action for entry in entries]) for worker_id, entries in history.items()}
     return simulate(programs, cost=lambda pipeline, worker, action: mean_s.get(action.op, 0.0))

@@ -386,7 +386,17 @@ class CostTables:
         users = self.stage_link_users([link for row in links for link in row])
         times = {link: self.message_seconds(link, count) for link, count in users.items()}
         nothing = [np.zeros_like(self.entering)] * len(hosts[0])
-        return np.array([nothing, *([times[link] for link in row] for row in links), nothing])
+        seconds = np.array([nothing, *([times[link] for link in row] for row in links), nothing])
+        if self.problem.worker_bytes_per_s:
+            spec = self.strategy.spec(len(hosts) // self.strategy.stages_per_worker)
+            for stage in range(1, len(hosts)):
+                limited_s = self.limited_seconds(spec.worker_of(stage - 1), spec.worker_of(stage))
+                seconds[stage] = np.maximum(seconds[stage], limited_s)
+        return seconds
+
+    def limited_seconds(self, source: int, to: int) -> Floats:
+        """Return (i,) seconds in which --hetero lets a micro-batch's input to block i pass between two workers."""
+        return self.entering / self.problem.worker_bytes_per_s.get((source, to), np.inf)
 
     def stage_link_users(self, links: Sequence[Link]) -> dict[Link, int]:
         """Return `link_users` for the links from stages to their successors."""
@@ -494,7 +504,8 @@ class CostTables:
         exchange_s = self._exchange_times(hosts, CONTENTION_IN_TURN if is_served_in_turn else CONTENTION)
         if self._saturates_link(_of_whole_model(exchange_s), work_s=_of_whole_model(busy), stages=len(hosts)):
             exchange_s = self._exchange_times(hosts, contention=1.0)
-        link_s = exchange_s[:, None]  # the same in every pipeline
+        limited_s = self._limited_exchange_times(len(hosts), replicas)
+        link_s = np.maximum(exchange_s, limited_s)[:, None]  # the same in every pipeline
         if strategy.synchroniser != "allreduce" and not strategy.gathered:  # a CPU's host path is part of its work
             path_s = np.stack([self._host_path_times(row, len(hosts)) for row in hosts])[:, None]
             link_s = np.maximum(link_s, path_s * ~is_cpu[:, :, None, None])
@@ -505,7 +516,8 @@ class CostTables:
         last_bucket_s: Floats | float = 0.0
         if strategy.synchroniser == "allreduce":
             shares = [self.last_bucket_shares(self.all_reduce(tuple(row)).bucket_bytes) for row in hosts]
-            last_bucket_s = (np.stack(shares) * self._all_reduce_times(hosts, contention=0.0))[:, None]
+            alone_s = np.maximum(self._all_reduce_times(hosts, contention=0.0), limited_s)
+            last_bucket_s = (np.stack(shares) * alone_s)[:, None]
         exposed_s = self.exposed_exchange(
             link_s,
             round_trips_s=round_trips_s,
@@ -517,10 +529,22 @@ class CostTables:
         if strategy.updates_per_wave(len(hosts), self.problem.accumulate) > 1:  # the next wave waits for the pull
             exposed_s = np.broadcast_to(link_s, exposed_s.shape)
         # Between the CPUs of a host, the exchange is part of their work.
-        on_one_host = np.array([len(set(row)) == 1 for row in hosts])[:, None]
+        on_one_host = np.array([len(set(row)) == 1 for row in hosts])[:, None] & (not self.problem.replica_bytes_per_s)
         exposed_s = np.where((is_cpu & on_one_host)[:, :, None, None], 0.0, exposed_s)
         waits: Floats = np.maximum(exposed_s, link_s - work)
         return waits
+
+    def _limited_exchange_times(self, stages: int, replicas: int) -> Floats:
+        """Return (stage, i, j) seconds per batch of a stage's exchange on its worker's own link of --hetero."""
+        strategy = self.strategy
+        rates = self.problem.replica_bytes_per_s
+        if not rates:
+            return np.zeros((stages, 1, 1))
+        nbytes = self._ring_bytes(replicas) * self.coded_share(list(map(str, range(replicas))))
+        if strategy.uses_servers:  # a push, and then a pull
+            nbytes = 2 * self.trained / strategy.updates_per_wave(stages, self.problem.accumulate)
+        spec = strategy.spec(len(rates))
+        return np.stack([nbytes * self.exchanges / rates[spec.worker_of(stage)] for stage in range(stages)])
 
     def _saturates_link(self, exchange_s: float, *, work_s: float, stages: int) -> bool:
         """Whether every stage's all-reduce queues behind all others, so that spreading the weights gains nothing.

@@ -1,7 +1,7 @@
 """The input and the result of the planner's search."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from math import inf
 from typing import NamedTuple
@@ -224,6 +224,8 @@ class Problem:
         flushes_each_batch: as in `PipelineSpec`. Otherwise a layout flushes each batch only if it lacks memory.
         relay_host: under --relay, the host whose link all transfers between hosts share.
         stage_bytes_per_s: a limit on every link between two stages, also inside a host.
+        worker_bytes_per_s: (from, to) -> a lasting limit of --hetero on the link between two workers of a pipeline.
+        replica_bytes_per_s: for each worker of a pipeline, such a limit on its link to the replicas; empty for none.
         activation_compression: the compression of the messages between stages on different hosts.
         ordered: the stages are GPUs that send over NCCL. Their hosts take time to launch, and receive messages ahead
             of their use.
@@ -246,6 +248,8 @@ class Problem:
     message_s: MessageTime = free_links
     relay_host: str | None = None
     stage_bytes_per_s: float = inf
+    worker_bytes_per_s: Mapping[tuple[int, int], float] = field(default_factory=dict)
+    replica_bytes_per_s: tuple[float, ...] = ()
     activation_compression: str | None = None
     ordered: bool = False
     max_workers: int | None = None

@@ -200,4 +200,4 @@ class StepTimes:
         target_hosts = map(self._problem.host_of, self._rows[to])
         links = set(zip(source_hosts, target_hosts, strict=True))
         times: Floats = np.stack([self._tables.message_seconds(link, users=1) for link in links]).max(axis=0)
-        return times
+        return np.maximum(times, self._tables.limited_seconds(source, to))

@@ -1,11 +1,16 @@
 """Plots: timelines, loss and accuracy curves, gossip convergence, and scaling."""
 
 import math
-from collections.abc import Mapping, Sequence
+import re
+import warnings
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cache
+from itertools import batched
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from pipeline.core.actions import OTHER, Box, Op
+from pipeline.core.log import get_logger
 from pipeline.core.trace import ROUND, STALL, Span, format_stages, kind, number, stage_of, stages_held
 
 Curve = Sequence[tuple[float, float]]  # (update, loss)
@@ -14,7 +19,30 @@ BOXES = {op.value: op.traits.box for op in Op}  # an action's letters -> its box
 PALEST = 0.6  # how far the colour of a worker's last stage is blended towards white
 ROUND_COLOUR = "#5d3a9b"
 STALL_COLOUR = "#8c8c8c"
+PAGE_INCHES = 7.0
+LEAST_ACCURACY_SPAN = 0.05  # an axis that spans less would make noise look like a difference
 _DPI = 110
+
+
+def save_figure(figure: Any, target: str | Path | BinaryIO, file_format: str | None = None) -> None:
+    """Write a figure. Characters that the font lacks get one line, in place of a warning for each."""
+    from matplotlib import rc_context
+
+    with warnings.catch_warnings(record=True) as caught, rc_context({"pdf.fonttype": 42}):  # publishers refuse Type 3
+        warnings.simplefilter("always")
+        figure.savefig(target, format=file_format)
+    for warning in caught:
+        if re.search("missing from font|does not support .* natively", str(warning.message)):
+            _warn_of_missing_glyphs()
+        else:
+            warnings.warn(warning.message, stacklevel=2)
+
+
+@cache
+def _warn_of_missing_glyphs() -> None:
+    get_logger(__name__).warning(
+        "warning: the plots' font lacks some characters of the labels; to show them, set font.family in a matplotlibrc"
+    )
 
 
 def draw_timeline(path: str | Path, spans: Sequence[Span]) -> None:
@@ -29,25 +57,27 @@ def draw_timelines(path: str | Path, jobs: Mapping[str, Sequence[Span]]) -> None
     """Write the Gantt charts of several jobs (title -> spans) below each other, on one time scale."""
     length_ms = max(_length_ms(spans) for spans in jobs.values())
     rows = [len(stages_held(spans)) for spans in jobs.values()]
-    figure, panels = _figure(width=14, height=1.6 * len(jobs) + 0.5 * sum(rows), rows=rows)
-    for axes, (title, spans) in zip(panels, jobs.items(), strict=True):
-        _draw_rows(axes, spans, length_ms)
-        axes.set_title(title, loc="left", parse_math=False)
+    # A PDF has the width of a paper's text, with type of 7 points.
+    width, font, row_inches = (PAGE_INCHES, 7, 0.3) if Path(path).suffix == ".pdf" else (14, 10, 0.5)
     from matplotlib import rc_context
 
-    with rc_context({"pdf.fonttype": 42}):  # publishers refuse the default, Type 3
-        figure.savefig(path)
+    with rc_context({"font.size": font}):
+        figure, panels = _figure(width=width, height=0.16 * font * len(jobs) + row_inches * sum(rows), rows=rows)
+        for axes, (title, spans) in zip(panels, jobs.items(), strict=True):
+            _draw_rows(axes, spans, length_ms, inches=width - 0.11 * font)
+            axes.set_title(title, loc="left", parse_math=False, pad=2.6 * font)
+        save_figure(figure, path)
 
 
 def _length_ms(spans: Sequence[Span]) -> float:
     return (max(span.end for span in spans) - min(span.start for span in spans)) * 1e3 or 1.0
 
 
-def _draw_rows(axes: Any, spans: Sequence[Span], length_ms: float) -> None:
+def _draw_rows(axes: Any, spans: Sequence[Span], length_ms: float, *, inches: float) -> None:
     stages_by_rank = stages_held(spans)
     ranks = list(stages_by_rank)
     first = min(span.start for span in spans)
-    ms_per_pixel = length_ms / (14 * _DPI * 0.88)
+    ms_per_pixel = length_ms / (inches * _DPI)
     stalls = [span for span in spans if span.action == STALL]
     rounds = [span for span in spans if str(span.action).startswith(ROUND)]
     marks = {*stalls, *rounds}
@@ -64,7 +94,8 @@ def _draw_rows(axes: Any, spans: Sequence[Span], length_ms: float) -> None:
             )
         axes.broken_barh([], (0, 0), facecolors=box.colour, label=box.label)
         if box != OTHER:
-            _number_boxes(axes, boxes, ranks, first, ms_per_pixel, ink=_ink(box.colour))
+            _number_boxes(axes, _unstalled(boxes, stalls), ranks, first, ms_per_pixel, ink=_ink(box.colour))
+    axes.broken_barh([], (0, 0), facecolors="white", edgecolor=STALL_COLOUR, linewidth=0.5, label="idle")
     hatched = {"facecolors": STALL_COLOUR, "edgecolor": "white", "hatch": "////", "linewidth": 0.5}
     for row, rank in enumerate(ranks):
         if stalls:
@@ -73,17 +104,20 @@ def _draw_rows(axes: Any, spans: Sequence[Span], length_ms: float) -> None:
         if rounds:
             label = None if row else "round, with its pipelines"
             axes.broken_barh(bars(rounds, rank), (row + 0.24, 0.18), label=label, color=ROUND_COLOUR, linewidth=0.5)
-    for span in rounds:
+    free_from = dict.fromkeys(ranks, 0.0)  # so that no two labels overlap
+    for span in sorted(rounds, key=lambda span: span.end):
         members = f" {span.action.removeprefix(ROUND)}"
-        axes.text(
-            1e3 * (span.end - first), ranks.index(span[:2]) + 0.35, members, va="center", fontsize=7, clip_on=True
-        )
+        at_ms = 1e3 * (span.end - first)
+        if at_ms >= free_from[span[:2]]:
+            free_from[span[:2]] = at_ms + 6 * len(members) * ms_per_pixel
+            axes.text(at_ms, ranks.index(span[:2]) + 0.38, members, va="center", fontsize=7, clip_on=True)
     names = [f"pipeline {pipeline}\n{format_stages(stages)}" for (pipeline, _), stages in stages_by_rank.items()]
     axes.set_yticks(range(len(ranks)), names)
     axes.set_ylim(len(ranks) - 0.5, -0.5)
     axes.set_xlim(0, length_ms)
     axes.set_xlabel("ms")
-    axes.legend(loc="lower right", bbox_to_anchor=(1, 1), ncols=5, frameon=False, borderaxespad=0.3)
+    spacing = {"borderaxespad": 0.2, "columnspacing": 1.0, "handlelength": 1.3, "handletextpad": 0.4}
+    axes.legend(loc="lower right", bbox_to_anchor=(1, 1), ncols=10, frameon=False, **spacing)
 
 
 def draw_losses(path: str | Path, curve: Curve, validations: Curve) -> None:
@@ -108,7 +142,7 @@ def draw_losses(path: str | Path, curve: Curve, validations: Curve) -> None:
     axes.set_title("Loss", loc="left")
     axes.grid(alpha=0.25)
     axes.legend(frameon=False)
-    figure.savefig(path)
+    save_figure(figure, path)
 
 
 def draw_accuracy_over_bytes(path: str | Path, reached: Curve) -> None:
@@ -117,9 +151,10 @@ def draw_accuracy_over_bytes(path: str | Path, reached: Curve) -> None:
     axes.plot([sent / 1e6 for sent, _ in reached], [accuracy for _, accuracy in reached], "o-", color="#f58518")
     axes.set_xlabel("MB sent between replicas, all workers")
     axes.set_ylabel("accuracy")
+    axes.set_ylim(*widened(*axes.get_ylim(), LEAST_ACCURACY_SPAN))
     axes.set_title("Accuracy against bytes sent", loc="left")
     axes.grid(alpha=0.25)
-    figure.savefig(path)
+    save_figure(figure, path)
 
 
 def draw_metric_over_time(path: str | Path, name: str, points: Curve) -> None:
@@ -129,9 +164,11 @@ def draw_metric_over_time(path: str | Path, name: str, points: Curve) -> None:
     axes.set_xlim(left=0)
     axes.set_xlabel("training time, s")
     axes.set_ylabel(name)
+    if name == "accuracy":
+        axes.set_ylim(*widened(*axes.get_ylim(), LEAST_ACCURACY_SPAN))
     axes.set_title(f"Validation {name} against time", loc="left")
     axes.grid(alpha=0.25)
-    figure.savefig(path)
+    save_figure(figure, path)
 
 
 def draw_distances(path: str | Path, found: Mapping[float, Sequence[float]], *, best: float | None, title: str) -> None:
@@ -151,7 +188,7 @@ def draw_distances(path: str | Path, found: Mapping[float, Sequence[float]], *, 
     axes.set_title(title, loc="left", parse_math=False)
     axes.grid(alpha=0.25)
     axes.legend(title="step size", frameon=False, loc="center left", bbox_to_anchor=(1, 0.5))
-    figure.savefig(path)
+    save_figure(figure, path)
 
 
 def draw_scaling(path: str | Path, found: Mapping[str, Sequence[tuple[int, float]]], *, title: str) -> None:
@@ -167,7 +204,17 @@ def draw_scaling(path: str | Path, found: Mapping[str, Sequence[tuple[int, float
     axes.set_title(title, loc="left", parse_math=False)
     axes.grid(alpha=0.25)
     axes.legend(frameon=False, loc="center left", bbox_to_anchor=(1, 0.5), fontsize=8)
-    figure.savefig(path)
+    save_figure(figure, path)
+
+
+def widened(low: float, high: float, span: float) -> tuple[float, float]:
+    """Return the limits of an axis, moved apart until they span at least this much.
+
+    >>> widened(94.0, 95.0, 5.0), widened(10.0, 95.0, 5.0)
+    ((92.0, 97.0), (10.0, 95.0))
+    """
+    margin = max(0.0, span - (high - low)) / 2
+    return low - margin, high + margin
 
 
 def _upper_edge(curve: Curve) -> float:
@@ -213,15 +260,24 @@ def _paler(box: Box, stages: Sequence[int], stage: int | None) -> str:
 
 
 def _number_boxes(
-    axes: Any, boxes: Sequence[Span], ranks: Sequence[tuple[int, int]], first: float, ms_per_pixel: float, *, ink: str
+    axes: Any, boxes: Iterable[Span], ranks: Sequence[tuple[int, int]], first: float, ms_per_pixel: float, *, ink: str
 ) -> None:
     for span in boxes:
         text = number(span.action)
         width_ms = 1e3 * (span.end - span.start)
-        if text and width_ms > ms_per_pixel * (6 * len(text) + 3):
+        if text and width_ms > ms_per_pixel * (7 * len(text) + 2):
             middle_ms = 1e3 * ((span.start + span.end) / 2 - first)
             style = {"ha": "center", "va": "center", "color": ink, "fontsize": 7, "clip_on": True}
             axes.text(middle_ms, ranks.index((span.pipeline, span.stage)), text, **style)
+
+
+def _unstalled(boxes: Sequence[Span], stalls: Sequence[Span]) -> Iterator[Span]:
+    """Yield the longest part of each box that no stall's hatching covers."""
+    for box in boxes:
+        inside = [stall for stall in stalls if stall[:2] == box[:2] and stall.start < box.end and stall.end > box.start]
+        ends = [box.start, *(time for stall in inside for time in (stall.start, stall.end)), box.end]
+        start, end = max(batched(ends, 2, strict=True), key=lambda part: part[1] - part[0])
+        yield box._replace(start=start, end=end)
 
 
 def _ink(colour: str) -> str:

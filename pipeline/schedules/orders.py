@@ -75,7 +75,8 @@ class Schedule:
     @property
     def spans_updates(self) -> bool:
         """Whether the schedule flushes once per update, and not after each accumulated batch."""
-        return self.order in (one_forward_one_backward, zero_bubble, zero_bubble_h2)
+        is_own = isinstance(self.order, _CheckedOrder) and self.order.spans_updates
+        return is_own or self.order in (one_forward_one_backward, zero_bubble, zero_bubble_h2)
 
     def stays_ahead(self, spec: PipelineSpec) -> bool:
         """Return whether the first stage's program always reads a batch before a later stage's program needs it.
@@ -356,20 +357,51 @@ def schedule_of(name: str) -> Schedule:
     return replace(plugin, name=name, order=_checked_order(name, plugin))
 
 
-def _checked_order(name: str, plugin: Schedule) -> Callable[[int, PipelineSpec, Iterable[int]], Program]:
-    """Return a user's order, which is checked for each spec. If it promises a flush, it gets one batch at a time."""
+class _CheckedOrder:
+    """A user's order, which is checked for each spec. If it promises a flush, it gets the micro-batches up to one.
 
-    @lru_cache
-    def check(spec: PipelineSpec) -> None:
-        batches = 1 if plugin.flushes else CHECKED_DEPTHS * spec.depth
-        feed = range(batches * spec.microbatches)
-        fault = fault_in([list(plugin.order(worker, spec, feed)) for worker in range(spec.workers)], spec, feed)
-        if fault:
-            raise UserError(f"--pipeline {name} on {plural(spec.workers, 'worker')}: {fault}")
+    Attributes:
+        spans_updates: whether those are a whole update's, since more of them keep no more in flight. Otherwise, and
+            for a spec under which the order fails on them, they are one batch's.
+    """
 
-    def order(worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
-        check(spec)
-        for part in _batches(feed, spec) if plugin.flushes else [feed]:
-            yield from plugin.order(worker, spec, part)
+    def __init__(self, name: str, plugin: Schedule) -> None:
+        self._name = name
+        self._plugin = plugin
+        self._fault = lru_cache(self._fault_for)
+        self._takes = lru_cache(self._takes_feed_of)
+        per_worker = 2 if plugin.v_shaped or plugin.interleaves else 1
+        trial = PipelineSpec(
+            stages=4 * per_worker, microbatches=4, stages_per_worker=per_worker, v_shaped=plugin.v_shaped
+        )
+        self.spans_updates = plugin.flushes and self._takes(trial, 16) and self._takes(trial, 32)
+        self.spans_updates = self.spans_updates and self._most_in_flight(trial, 32) == self._most_in_flight(trial, 16)
 
-    return order
+    def _fault_for(self, spec: PipelineSpec, microbatches: int) -> str:
+        feed = range(microbatches)
+        return fault_in([list(self._plugin.order(worker, spec, feed)) for worker in range(spec.workers)], spec, feed)
+
+    def _takes_feed_of(self, spec: PipelineSpec, microbatches: int) -> bool:
+        try:
+            return not self._fault(spec, microbatches)
+        except Exception:  # it was written for one batch, or for another layout
+            return False
+
+    def _most_in_flight(self, spec: PipelineSpec, microbatches: int) -> list[int]:
+        orders = (self._plugin.order(worker, spec, range(microbatches)) for worker in range(spec.workers))
+        changes = ((one.op.traits.begins_graph - one.op.traits.ends_graph for one in order) for order in orders)
+        return [max(accumulate(of_worker)) for of_worker in changes]
+
+    def __call__(self, worker: int, spec: PipelineSpec, feed: Iterable[int]) -> Program:
+        plugin = self._plugin
+        if fault := self._fault(spec, (1 if plugin.flushes else CHECKED_DEPTHS * spec.depth) * spec.microbatches):
+            raise UserError(f"--pipeline {self._name} on {plural(spec.workers, 'worker')}: {fault}")
+        if not plugin.flushes:
+            yield from plugin.order(worker, spec, feed)
+            return
+        for numbers in map(list, _between_flushes(feed, spec) if self.spans_updates else _batches(feed, spec)):
+            for part in [numbers] if self._takes(spec, len(numbers)) else _batches(numbers, spec):
+                yield from plugin.order(worker, spec, part)
+
+
+_checked_order = lru_cache(_CheckedOrder)

@@ -1,12 +1,13 @@
 """Record simulated jobs in the files that real jobs write under --trace."""
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, override
 
 from pipeline.core.actions import Action, Op
 from pipeline.core.observers import Observer
-from pipeline.core.trace import Recorder
+from pipeline.core.trace import STALL, Recorder, Span
 from pipeline.placement import Place
 from pipeline.report.recording import Recording, write_recording
 from pipeline.report.summary import RankReport
@@ -29,7 +30,9 @@ def recording[AnyRun: JobRun](
     run = make(watched=watched)
     run.run(until)
     for place, recorder in recorders.items():
-        write_recording(folder, Recording(_report(run.job, place, recorder), settings=settings))
+        stalls = run.workers[place.pipeline, place.stage].stalls
+        marks = tuple(Span(place.pipeline, place.stage, STALL, start, end) for start, end in stalls)
+        write_recording(folder, Recording(replace(_report(run.job, place, recorder), marks=marks), settings=settings))
     return run
 
 

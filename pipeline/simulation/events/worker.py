@@ -378,6 +378,11 @@ class VirtualWorker(ABC):
             look_ahead=look_ahead_for(spec.workers),
         )
 
+    @property
+    def stalls(self) -> Sequence[tuple[float, float]]:
+        """The start and end of the last delays that --hetero has injected."""
+        return ()
+
     @abstractmethod
     def _observers(self) -> list[Observer]:
         """Return the observers that delay this worker's actions."""

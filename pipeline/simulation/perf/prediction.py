@@ -35,7 +35,7 @@ class WorkerPrediction:
     busy: float
     waited: float
     batches: int
-    memory_bytes: int
+    memory_bytes: int | None
     updates_per_round: float | None = None  # updates from one average with replicas to the next; None without any
     launching: float | None = None  # fraction of the time in which a GPU's host launches its work
 
@@ -201,7 +201,8 @@ def format_prediction(
         shown = ", ".join(names[:4]) + (f" and {len(names) - 4} more" if len(names) > 4 else "")
         busy = mean(worker.busy for worker in here)
         waited = mean(worker.waited for worker in here)
-        lines.append(f"{label} {busy:>7.1%} {waited:>7.1%} {human_bytes(here[0].memory_bytes):>9}  {shown}")
+        memory = "n/a" if here[0].memory_bytes is None else human_bytes(here[0].memory_bytes)
+        lines.append(f"{label} {busy:>7.1%} {waited:>7.1%} {memory:>9}  {shown}")
     lines += ["", f"{'link':<24} {'an update':>10} {'a second':>10}"]
     for source, to, nbytes in prediction.links:
         route = f"{source} to {to}" if source != to else f"inside {source}"

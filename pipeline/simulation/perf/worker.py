@@ -223,6 +223,7 @@ class TimedWorker(VirtualWorker):
         self.ages_before = Counter[int]()
         self.batches = 0
         self.host: GpuHost | None = None
+        self._straggler: Straggler | None = None
         self._engine = run.engine
         super().__init__(run, place, pipe, incarnation)
         self.job = self.job.of(place.pipeline)
@@ -306,7 +307,13 @@ class TimedWorker(VirtualWorker):
     def _observers(self) -> list[Observer]:
         if not self.job.hetero.slows(self.place):
             return []
-        return [Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=self)]
+        self._straggler = Straggler(self.job.hetero, self.place, seed=self.job.seed, clock=self)
+        return [self._straggler]
+
+    @property
+    @override
+    def stalls(self) -> Sequence[tuple[float, float]]:
+        return () if self._straggler is None else self._straggler.stalls
 
     def _timed(self, handlers: Handlers) -> Handlers:
         """Return handlers that take virtual time, and move no tensors."""

@@ -1,14 +1,16 @@
 """Describe a run to the planner's cost model, for training, --dry-run, `heturun simulate` and `heturun plan`."""
 
 import os
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from math import inf
 
 from pipeline.core.nccl_kernels import uses_duplex
 from pipeline.core.sections import Partitions
+from pipeline.hetero.load import read_profile
 from pipeline.models.profile_file import DeviceCosts, Profile, TiedSize
-from pipeline.placement import Placement
+from pipeline.placement import Place, Placement
 from pipeline.planning.balance import LayoutCosts
 from pipeline.planning.device_types import costs_by_rank
 from pipeline.planning.links import CPU, is_of_gpus, message_time
@@ -133,6 +135,7 @@ def layout_costs(
     """
     by_rank = by_rank or costs_by_rank(placement, profile)
     replicas = placement.num_pipelines
+    worker_bytes_per_s, replica_bytes_per_s = _lasting_limits(settings, placement, pipeline)
     if pipeline is not None:
         by_rank = [by_rank[rank] for rank in placement.ranks_of(pipeline)]
         placement = placement.alone(pipeline)
@@ -160,11 +163,38 @@ def layout_costs(
         flushes_each_batch=settings.flushes_each_batch,
         message_s=message_time(profile, settings.bandwidth),
         stage_bytes_per_s=settings.bandwidth or inf,
+        worker_bytes_per_s=worker_bytes_per_s,
+        replica_bytes_per_s=replica_bytes_per_s,
         activation_compression=settings.activation_compression,
         ordered=runs_over_nccl(settings, placement, profile),
     )
     rows = tuple(tuple(range(worker * pipelines, (worker + 1) * pipelines)) for worker in range(workers))
     return LayoutCosts(problem, strategy.by_stage(rows), replicas=replicas)
+
+
+def _lasting_limits(
+    settings: Settings, placement: Placement, pipeline: int | None
+) -> tuple[dict[tuple[int, int], float], tuple[float, ...]]:
+    """Return the `Problem`'s limits from the links of --hetero, as the slowest pipeline meets them.
+
+    A user knows a cluster's slow links, but not its stalls or passing slowdowns, so those do not count.
+    """
+    if not settings.hetero:
+        return {}, ()
+    places = [Place(worker.pipeline, worker.stage, worker.device.host) for worker in placement.workers()]
+    hetero = read_profile(settings.hetero).on(places, seed=settings.seed)
+    rows = defaultdict[int, list[Place]](list)
+    for place in places:
+        if pipeline in (None, place.pipeline):
+            rows[place.pipeline].append(place)
+    between_workers: dict[tuple[int, int], float] = {}
+    to_replicas: dict[int, float] = {}
+    for row in rows.values():
+        for edge, rate in hetero.edges(row).items() if hetero.links else ():
+            between_workers[edge] = min(rate, between_workers.get(edge, inf))
+        for place in row if hetero.replica_links else ():
+            to_replicas[place.stage] = min(hetero.replica_bandwidth(place), to_replicas.get(place.stage, inf))
+    return between_workers, tuple(rate for _, rate in sorted(to_replicas.items()))
 
 
 def own_partitions(
