@@ -266,7 +266,7 @@ def draw_sweep(
             if len(places) <= MOST_TICKS and _are_apart(places.values()):
                 axes.set_xticks(list(places.values()), [f"{place:g}" for place in places.values()])
             if not bars.as_dots:
-                axes.set_ylim(bottom=0)
+                axes.set_ylim(0, 1.04 * axes.get_ylim()[1])
             axes.set_ylim(*_wide_enough(*axes.get_ylim(), bars.unit))
             axes.set(xlabel=sweep_axis(aggregates), ylabel=fill(bars.unit.after(bars.name), 24 if is_narrow else 48))
             axes.grid(alpha=0.2)

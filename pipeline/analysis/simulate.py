@@ -144,6 +144,10 @@ def simulate(
     notes += _assumptions(started.attempt, measured)
     notes += _unbalanced_servers(started.job)
     notes += describe_unsimulated(settings)
+    if as_json:
+        notes += started.remarks
+    elif started.remarks:
+        print("\n".join(started.remarks), file=sys.stderr)
     return _report(started, prediction, notes, as_json=as_json)
 
 
@@ -358,11 +362,12 @@ def predict(
 
 
 class _Started(NamedTuple):
-    """What start-up decides for a run, the job to simulate, and its `worker_memories`."""
+    """What start-up decides for a run, the job to simulate, its `worker_memories`, and what start-up would print."""
 
     attempt: Attempted
     job: TimedJob
     memories: Sequence[WorkerMemory]
+    remarks: Sequence[str] = ()
 
 
 def _start(
@@ -408,23 +413,24 @@ def _start(
         job, memories = fitted_to_memory(settings, job, costs, placement, limits=limits)
         if _load(memories, limits) <= MAX_LOAD and not job.flushes_each_batch:
             break
+    remarks = []
     if job.flushes_each_batch:
-        print(f"warning: {FLUSHES_EACH_BATCH}", file=sys.stderr)
+        remarks.append(f"warning: {FLUSHES_EACH_BATCH}")
     settings, why_block = rounds_that_fit(settings, job, costs, placement, limits=limits)
     if balanced_for.predict_weights and not settings.predict_weights:
-        print(DOES_NOT_FIT, file=sys.stderr)
+        remarks.append(DOES_NOT_FIT)
     if why_block not in ("", AS_GIVEN) and placement.num_pipelines > 1:
-        print(describe_rounds(why_block), file=sys.stderr)
+        remarks.append(describe_rounds(why_block))
     job, memories = with_rounds_of(settings, job, costs, placement)
     if graphs_obstacle(settings) and settings.cuda_graphs == "on":
-        print(describe_eager(graphs_obstacle(settings)), file=sys.stderr)
+        remarks.append(describe_eager(graphs_obstacle(settings)))
     job, memories = with_graphs_that_fit(settings, job, costs, placement, limits=limits)
     if costs.over_nccl and uses_graphs(settings) and not job.graphs:
-        print(describe_eager(GRAPHS_DO_NOT_FIT), file=sys.stderr)
+        remarks.append(describe_eager(GRAPHS_DO_NOT_FIT))
     if measured is not None:
         job = replace(job, seconds_by_worker=_seconds_by_worker(placement, costs, by_rank))
     attempt = Attempted(settings, placement, costs, profile, by_rank, limits)
-    return _Started(attempt, with_low_rank_sizes(job, settings), memories)
+    return _Started(attempt, with_low_rank_sizes(job, settings), memories, remarks)
 
 
 def _automatic_graphs(

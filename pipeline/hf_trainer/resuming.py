@@ -9,6 +9,7 @@ from typing import Any
 from transformers.trainer import TRAINER_STATE_NAME
 
 from pipeline.checkpointing.job_link import MARKER, check_link
+from pipeline.checkpointing.visibility import is_listed
 from pipeline.core.attempt import Attempt, current_attempt
 from pipeline.core.io.safe_parse import parse_json
 from pipeline.core.resume_rule import Resume, choose_resume, restart_directories
@@ -21,7 +22,7 @@ def mark(checkpoint: str, attempt: Attempt, *, has_ended: bool) -> None:
 
 def checkpoint_to_resume(given: Any, output_dir: str, snapshot: str | None) -> Any:
     """Return the checkpoint that `train` resumes. `given` is `train`'s argument; True means the newest checkpoint."""
-    existing = list(Path(output_dir).glob("checkpoint-*"))
+    existing = list(Path(output_dir).glob("checkpoint-*")) if is_listed(output_dir) else []  # rank 0 may yet create it
     rolls_back = 0 < step_of(given) < step_of(_newest(existing))
     if current_attempt(os.environ) is None and not rolls_back:
         check_link(Path(output_dir), os.environ)

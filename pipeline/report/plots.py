@@ -62,10 +62,10 @@ def draw_timelines(path: str | Path, jobs: Mapping[str, Sequence[Span]]) -> None
     from matplotlib import rc_context
 
     with rc_context({"font.size": font}):
-        figure, panels = _figure(width=width, height=0.16 * font * len(jobs) + row_inches * sum(rows), rows=rows)
+        figure, panels = _figure(width=width, height=0.18 * font * len(jobs) + row_inches * sum(rows), rows=rows)
         for axes, (title, spans) in zip(panels, jobs.items(), strict=True):
             _draw_rows(axes, spans, length_ms, inches=width - 0.11 * font)
-            axes.set_title(title, loc="left", parse_math=False, pad=2.6 * font)
+            axes.set_title(title, loc="left", parse_math=False, pad=3.8 * font)
         save_figure(figure, path)
 
 
@@ -117,7 +117,7 @@ def _draw_rows(axes: Any, spans: Sequence[Span], length_ms: float, *, inches: fl
     axes.set_xlim(0, length_ms)
     axes.set_xlabel("ms")
     spacing = {"borderaxespad": 0.2, "columnspacing": 1.0, "handlelength": 1.3, "handletextpad": 0.4}
-    axes.legend(loc="lower right", bbox_to_anchor=(1, 1), ncols=10, frameon=False, **spacing)
+    axes.legend(loc="lower right", bbox_to_anchor=(1, 1), ncols=5, frameon=False, **spacing)
 
 
 def draw_losses(path: str | Path, curve: Curve, validations: Curve) -> None:

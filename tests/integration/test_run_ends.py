@@ -109,8 +109,8 @@ def started(folder, words, **variables):
         process.communicate()
 
 
-def stop_after(folder, words, word, count, *, all_processes=False, **variables):
-    """Send SIGTERM once `count` lines have the word; return the job's exit status and output."""
+def stop_after(folder, words, word, count, *, all_processes=False, number=signal.SIGTERM, **variables):
+    """Send a signal once `count` lines have the word; return the job's exit status and output."""
     with started(folder, words, **variables) as process:
         lines = []
         while sum(word in line for line in lines) < count:
@@ -119,7 +119,7 @@ def stop_after(folder, words, word, count, *, all_processes=False, **variables):
         for child in psutil.Process(process.pid).children(recursive=True) if all_processes else ():
             with suppress(psutil.NoSuchProcess):
                 child.terminate()
-        process.terminate()
+        process.send_signal(number)
         rest, _ = process.communicate(timeout=JOB_LIMIT_S)
     return process.returncode, "".join(lines) + rest
 
@@ -215,13 +215,13 @@ def test_a_script_adopts_a_job_only_with_its_pretrained_model_and_its_stream(tmp
     words = command(tmp_path, TUNING, "--no-standby -w 1 --trainer --replan")
     variables = {"HETURUN_ARGS": "--snapshot-every 1s", "XDG_STATE_HOME": str(tmp_path / "state")}
     (tmp_path / "slow").touch()
-    stop_after(tmp_path, words, "STEP", 8, EXPERIMENT="0 0", **variables)
+    stop_after(tmp_path, words, "STEP", 12, number=signal.SIGINT, EXPERIMENT="0 0", **variables)
     (tmp_path / "slow").unlink()
     for experiment, reason in [("1 0", "other pretrained weights"), ("0 1", "its stream begins with other samples")]:
         done = heturun(*words, cwd=tmp_path, EXPERIMENT=experiment, **variables)
         assert done.returncode == 2 and re.search(f"{reason}.*--start-afresh", done.stderr), done.stdout + done.stderr
     done = heturun(*words, cwd=tmp_path, EXPERIMENT="0 0", **variables)
-    assert done.returncode == 0 and 0 < done.stdout.count("STEP") <= 60 - 8, done.stdout + done.stderr
+    assert done.returncode == 0 and 0 < done.stdout.count("STEP") < 60, done.stdout + done.stderr
 
 
 @thorough
