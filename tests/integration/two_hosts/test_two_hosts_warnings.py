@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -80,6 +81,16 @@ pipe.save(f"{directory}/loop")
 pipe.close()
 arguments = transformers.TrainingArguments(f"{directory}/trainer", max_steps=4, save_steps=2, use_cpu=True)
 heturun.Trainer(Network(), arguments, train_dataset=rows).train()
+"""
+COMPUTING = """
+import os, time, heturun, torch
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 2)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+optimizer.register_step_pre_hook(lambda *_: time.sleep(0.2 * os.path.exists("slow")))
+saving = {"checkpoint": "ck", "resume": True}
+data = torch.randn(400, 4), torch.arange(400) % 2
+heturun.fit(model, data, optimizer=optimizer, batch_size=4, disp_batches=10, no_plots=True, **saving)
 """
 
 
@@ -183,3 +194,23 @@ def test_every_front_end_saves_at_once_on_a_mount_that_remembers_missing_names(t
         saved = {path.parent.relative_to(net.private("w0")) for path in net.private("w0").rglob("latest")}
     assert "is not shared" not in output and "to become visible" not in output
     assert set(map(str, saved)) == {"fit", "loop", "trainer/checkpoint-2/heturun", "trainer/checkpoint-4/heturun"}
+
+
+@thorough
+def test_a_launcher_without_a_worker_finds_the_snapshots_of_a_computed_directory(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(COMPUTING)
+    (tmp_path / "hosts.yml").write_text("nodes: [{host: w1, workers: 1, chief: true}]")
+    (tmp_path / "slow").touch()
+    environment = clean_environment(XDG_STATE_HOME=str(tmp_path / "state"), TMPDIR=str(tmp_path))
+    with two_hosts() as net:
+        words = ["-c", "hosts.yml", "-i", str(net.key), "--replan", "--no-standby", sys.executable, "train.py"]
+        command = net.command("w0", [*HETURUN, *words, "--snapshot-every", "1s"])
+        output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        with subprocess.Popen(command, cwd=tmp_path, env=environment, **output) as first:
+            assert any("step 30/" in line for line in first.stdout)
+            first.send_signal(signal.SIGINT)
+            first.communicate(timeout=4 * LIMIT_S)
+        (tmp_path / "slow").unlink()
+        done = subprocess.run(command, cwd=tmp_path, env=environment, timeout=4 * LIMIT_S, **output)
+    assert done.returncode == 0, done.stdout
+    assert int(re.search(r"resumed from a snapshot after (\d+) updates", done.stdout)[1]) >= 15

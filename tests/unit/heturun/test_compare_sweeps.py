@@ -2,6 +2,7 @@
 
 import csv
 import json
+import random
 import re
 import shlex
 import shutil
@@ -15,12 +16,15 @@ import pytest
 from bench.gpu_profiles import shipped_profiles
 from heturun.commands import compare, simulate
 from heturun.compare.charts import LIGHT, draw_charts, draw_panels
+from heturun.compare.differences import partition_lines
 from heturun.compare.matrix import Matrix
 from heturun.compare.metrics import RunMetrics, Validation
 from heturun.compare.results import Comparison, Result, Trial, resume_comparison
 from heturun.compare.storage import read_comparison
-from heturun.compare.table import aggregate_results
+from heturun.compare.table import aggregate_results, table_cells
 from heturun.compare.variants import Variant
+from pipeline.analysis.trace_report import read_run
+from pipeline.analysis.wait_analysis import STALLED, causes_of_waiting
 from pipeline.core.target import Target
 from pipeline.errors import UserError
 from tests.conftest import ROOT, thorough
@@ -207,6 +211,132 @@ def test_a_simulated_comparison_has_the_simulators_figures_and_says_so_everywher
     assert all("simulated" in axes.get_ylabel() for axes in axes_of(results)["speed"])
 
 
-@pytest.mark.parametrize(("name", "values"), shipped_profiles().items())
-def test_the_shipped_profiles_are_those_of_their_script(name, values):
-    assert json.loads((ROOT / "config/profiles" / name).read_text()) == json.loads(json.dumps(values))
+@thorough
+def test_the_shipped_profiles_are_those_of_their_script():
+    for name, values in shipped_profiles().items():
+        assert json.loads((ROOT / "config/profiles" / name).read_text()) == json.loads(json.dumps(values))
+
+
+CLUSTER = f"-c {ROOT}/config/32_gpus.yml"
+PROFILE = f"--profile {ROOT}/config/profiles/resnet50.json"
+RESNET = f"{SCRIPT} --model resnet50 --batch-size 64"
+
+
+def simulated(flags, capsys, *, before=PROFILE):
+    capsys.readouterr()
+    simulate.main(shlex.split(f"--json {CLUSTER} {before} -- {RESNET} {flags}"))
+    return json.loads(capsys.readouterr().out)
+
+
+@thorough(except_cases=["0"])
+@pytest.mark.parametrize("seed", range(12))
+def test_simulate_and_compare_give_one_figure_for_one_command(seed, monkeypatch, capsys):
+    monkeypatch.setattr("heturun.compare.storage.draw_charts", lambda *_: {})
+    draw = random.Random(seed).choice
+    run = draw(["--sync allreduce", "--preduce", "--local-sgd"])
+    flags = " ".join(
+        map(
+            draw,
+            [
+                ["--placement 4x1", "--placement 2x2", "--placement 3x2"],
+                ["", "", "--pipeline gpipe", "--pipeline pipedream", "--pipeline zb-h1"],
+                ["", "--accumulate 2"],
+                ["", "--hetero 0.1", "--hetero link:bandwidth=10Gbit"],
+                ["", "--seed 7"],
+            ],
+        )
+    )
+    assert main(f"--simulate {CLUSTER} --run 'run: {run}' --steps 4 -- {RESNET} {PROFILE} {flags}") == 0
+    (result,) = read_comparison(Path("out/compare")).results
+    alone = simulated(f"{flags} {run} --max-steps 4", capsys)
+    assert result.figures.samples_per_s == alone["samples_per_s"]
+    assert f"{alone['partition']} and " in Path("out/compare/table.md").read_text()
+    assert alone["microbatches"] == ("1" if "pipedream" in flags else "4")
+
+
+@thorough(except_cases=["replicas"])
+@pytest.mark.parametrize("link", ["between=replicas,bandwidth=1Gbit", "bandwidth=5Gbit"], ids=["replicas", "stages"])
+def test_the_partition_suits_a_lasting_link_and_ignores_stalls(link, capsys):
+    flags = "--placement 4x2 --pipeline pipedream --max-steps 12"
+    usual = simulated(flags, capsys)["partition"]
+    assert simulated(f"{flags} --hetero 0.3", capsys)["partition"] == usual
+    own = simulated(f"{flags} --hetero link:{link}", capsys)
+    unaware = simulated(f"{flags} --hetero link:{link} --partition {usual}", capsys)
+    assert own["samples_per_s"] > 1.3 * unaware["samples_per_s"]
+
+
+def test_memory_includes_the_activations_or_is_not_given(capsys):
+    flags = "--placement 1x1 --max-steps 2"
+    profile = json.loads((ROOT / "config/profiles/resnet50.json").read_text())
+    (worker,) = simulated(flags, capsys)["workers"]
+    assert worker["memory_bytes"] > sum(block["output_bytes"] for block in profile["costs"])
+    for block in profile["costs"]:
+        del block["activation_bytes"]
+    Path("older.json").write_text(json.dumps(profile))
+    (worker,) = simulated(flags, capsys, before="--profile older.json")["workers"]
+    assert worker["memory_bytes"] is None
+
+
+def test_the_runs_of_a_round_share_a_seed_that_counts_up_from_the_typed_one(capsys):
+    main(f"--dry-run -w 2 --run allreduce --run preduce --rounds 3 -- {SCRIPT} --placement 1x2 --seed 40")
+    seeds = [re.findall(r"--seed (\d+)", line)[-1] for line in capsys.readouterr().out.splitlines()]
+    assert seeds == ["40", "40", "41", "41", "42", "42"]
+
+
+def test_the_report_says_where_runs_differ_in_their_partition():
+    def cut(label, scenario, blocks, count):
+        return result(label, scenario, 1.0, settings={"blocks_per_stage": blocks, "microbatches": count})
+
+    results = (cut("a", "0", "2,2", 4), cut("b", "0", "2,2", 4), cut("a", "x: ", "3,1", 4), cut("b", "x: ", "2,2", 1))
+    assert partition_lines(Comparison(results=results)) == [
+        "no stragglers: 2,2 and 4 micro-batches for all runs",
+        "x: the runs differ: 3,1 and 4 micro-batches for a; 2,2 and whole batches for b",
+    ]
+
+
+def test_a_trace_names_injected_stalls_and_does_not_count_them_as_computing(capsys):
+    compute_ms = []
+    for stall in ("0", "0.2"):
+        simulated(f"--placement 2x2 --pipeline pipedream --max-steps 30 --hetero {stall} --trace t{stall}", capsys)
+        run = read_run(Path(f"t{stall}"))
+        compute_ms.append(1e3 * sum(entry.compute_s for entry in run.history[0, 0]) / run.microbatches)
+    assert compute_ms[1] == pytest.approx(compute_ms[0], rel=0.02)
+    assert next(iter(causes_of_waiting(run.history))).what == STALLED
+
+
+def test_a_sweeps_costs_are_lines_and_its_accuracy_axis_spans_five_points(axes_of):
+    def measured(scenario, accuracy):
+        return result("a", scenario, 5.0, bubble=0.1, validations=(Validation(1.0, 1.0, 0.0, {"acc": accuracy}),))
+
+    charts = axes_of([measured("0", 0.941), measured("0.1", 0.944)], Target.parse("acc=90%"))
+    (idle,) = charts["costs"]
+    assert idle.lines[0].get_xydata().tolist() == [[0, 10], [0.1, 10]]
+    for axes in (charts["speed"][1], charts["validation-acc"][0]):
+        low, high = axes.get_ylim()
+        assert high - low > 4.99
+
+
+def test_a_column_has_one_number_of_decimals():
+    rows = aggregate_results([result(label, "", speed) for label, speed in (("a", 98.76), ("b", 7.0), ("c", 100.0))])
+    assert [cells[1] for cells in table_cells(rows)[1]] == ["98.8", "7.0", "100.0"]
+    assert re.findall(r"^[abc] & ([\d.]+)", Matrix(rows).as_latex(), re.MULTILINE)[:3] == ["98.8", "7.0", "100.0"]
+
+
+@thorough
+@pytest.mark.parametrize("scenarios", [5, 12])
+def test_the_latex_matrix_fits_an_articles_text_and_names_its_axis(scenarios):
+    if not shutil.which("pdflatex"):
+        pytest.skip("no pdflatex here (apt-get install texlive-latex-recommended)")
+    labels = ("allreduce", "overlapped partial reduce with a very long name")
+    results = [result(label, f"0.{level + 10}", 12345.0) for level in range(scenarios) for label in labels]
+    Path("matrix.tex").write_text(text := Matrix(aggregate_results(results)).as_latex())
+    page = r"\documentclass{article}\usepackage{booktabs}\begin{document}\noindent\input{matrix}\end{document}"
+    Path("paper.tex").write_text(page)
+    done = subprocess.run(["pdflatex", "-halt-on-error", "paper.tex"], check=True, capture_output=True, timeout=120)
+    assert b"Overfull" not in done.stdout and "stall before a tenth" in text
+
+
+@thorough
+def test_labels_that_the_font_lacks_get_no_python_warning(recwarn):
+    assert draw_charts(aggregate_results([result("部分归约", "", 5.0), result("आंशिक", "", 6.0)]), LIGHT)
+    assert not recwarn

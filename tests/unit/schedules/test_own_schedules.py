@@ -38,6 +38,20 @@ def test_only_a_schedule_that_does_not_flush_runs_ahead_of_an_update(order, spli
     assert render(updates_of(own(order, splits_batches=splits_batches), spec, 0, range(4))) == wanted
 
 
+@pytest.mark.parametrize(
+    ("order", "wanted"),
+    [
+        ("lambda worker, spec, feed: compute_order(feed, spec.workers - worker)", "F0 F1 B0 F2 B1 F3 B2 B3 U3"),
+        ("lambda worker, spec, feed: compute_order(feed, len(feed))", "F0 F1 B0 B1 F2 F3 B2 B3 U3"),
+        ("lambda worker, spec, feed: compute_order(feed[: spec.microbatches], 2)", "F0 F1 B0 B1 F2 F3 B2 B3 U3"),
+    ],
+    ids=["1f1b", "gpipe", "written for one batch"],
+)
+def test_an_order_spans_an_update_if_that_keeps_no_more_in_flight(order, wanted):
+    spec = PipelineSpec(stages=2, microbatches=2, accumulate=2)
+    assert render(updates_of(own(order), spec, 0, range(4))) == wanted
+
+
 def test_a_built_in_order_still_flushes_once_per_update():
     assert own("zero_bubble").spans_updates
 
