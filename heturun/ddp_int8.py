@@ -13,6 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from heturun.worker.program import check_interpreter, find_program
 from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.core.import_hooks import when_imported
@@ -69,20 +71,18 @@ class ModelWatch:
             return
         self._may_warn = False
         logger.warning(
-            f"warning: --compressor int8 has had no effect{when}, since {self._program_name} has not trained a "
-            "DistributedDataParallel model in its own process; the option does not apply to FSDP, DeepSpeed, models "
-            "that are not wrapped in DDP, or ranks that the program spawns itself"
+            f"warning: --compressor int8 has had no effect{when}: it needs a DistributedDataParallel model in "
+            f"{self._program_name}'s own process, so it cannot serve FSDP, DeepSpeed or ranks that the program spawns"
         )
 
 
 def _has_own_ranks() -> bool:
     """Return whether a child process has made a process group, which a tracker's or a loader's does not."""
-    with suppress(OSError):  # a process or thread has ended meanwhile
-        for children in Path("/proc/self/task").glob("*/children"):
-            for pid in children.read_text().split():
-                threads = Path(f"/proc/{pid}/task").glob("*/comm")
-                if any(name.read_text(errors="replace").startswith(GROUP_THREADS) for name in threads):
-                    return True
+    with suppress(OSError, psutil.Error):  # a process or thread has ended meanwhile
+        for child in psutil.Process().children():
+            threads = Path(f"/proc/{child.pid}/task").glob("*/comm")
+            if any(name.read_text(errors="replace").startswith(GROUP_THREADS) for name in threads):
+                return True
     return False
 
 

@@ -331,7 +331,7 @@ def _number(smallest: int, largest: int) -> Callable[[object, str], int]:
 
 def _boolean(value: object, key: str) -> bool:
     if not isinstance(value, bool):
-        raise UserError(f"{key}: expected true or false, found {_describe(value)}; correct it")
+        raise UserError(f"{key}: expected true or false, found {_describe(value)}; write one of them, without quotes")
     return value
 
 

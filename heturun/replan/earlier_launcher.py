@@ -33,7 +33,7 @@ def ask_launcher(job: StoredJob, key: bytes) -> Answer:
         return None
 
     for reply in filter(None, in_parallel(ask, _hosts(job))):
-        if reply.get("run", job.run) == job.run:  # a launcher of 0.11.0 or earlier only refuses the request
+        if reply.get("run") == job.run:
             return Answer.ENDING if reply.get("is_ending") else Answer.RUNNING
     return Answer.SILENT
 

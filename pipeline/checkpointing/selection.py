@@ -84,7 +84,8 @@ def _has_continuation(own: Path, given: Path, settings: Settings) -> bool:
     start_path = find_latest(given)
     if given.resolve() == own.resolve():
         return False
-    if start_path is not None and start_path.resolve() == _resolved(find_latest(own)):
+    latest = find_latest(own)
+    if start_path is not None and latest is not None and start_path.resolve() == latest.resolve():
         return False
     readable_manifests = filter(None, map(_manifest, newest_first(own)))
     newest = next(readable_manifests, None)
@@ -102,10 +103,6 @@ def _has_continuation(own: Path, given: Path, settings: Settings) -> bool:
     if newest.step > start.step:
         return True
     return is_repeated_command and not _was_resumed_from(start, own)
-
-
-def _resolved(path: Path | None) -> Path | None:
-    return None if path is None else path.resolve()
 
 
 def _was_resumed_from(manifest: Manifest, path: Path) -> bool:

@@ -275,9 +275,8 @@ class TrainerJob:
             return loss.has_own_log and loss.is_custom
         if for_training and not loss.recorded_in_state:
             raise UserError(
-                f"the loss depends on values that compute_loss stores ({listed(loss.recorded_in)}), but it "
-                "runs per micro-batch and finishes only on the last stage, so they cannot be kept; to count steps, "
-                f"read self.state.global_step; otherwise, {SPLIT_REMEDY}"
+                f"the loss depends on values that compute_loss stores ({listed(loss.recorded_in)}), which a pipeline "
+                f"cannot keep; read self.state.global_step instead, or {SPLIT_REMEDY}"
             )
         return False
 

@@ -8,7 +8,7 @@ On the CPU, a weight in a mapped file needs no copy: the trial borrows its memor
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from threading import RLock
@@ -104,7 +104,7 @@ class Probe(TorchFunctionMode):
     @contextmanager
     def open(self) -> Iterator[Probe]:
         """Take the weights out of the model, and restore everything afterwards."""
-        with _ONE_AT_A_TIME, self._kept_generators(), ExitStack() as stack:
+        with _ONE_AT_A_TIME, kept_generators(self.device), ExitStack() as stack:
             with _plainly():
                 self.reachable = Reachable(self.model, self._code)
                 self.python_state = PythonState(self.reachable.holders)
@@ -114,9 +114,6 @@ class Probe(TorchFunctionMode):
             self.reset()
             yield self
             self._check_uncopied()
-
-    def _kept_generators(self) -> AbstractContextManager[None]:
-        return kept_generators(self.device)
 
     def _take_stock(self) -> dict[int, _Original]:
         members = {id(tensor) for tensor in (*self.model.parameters(), *self.model.buffers())}
@@ -289,8 +286,8 @@ class Probe(TorchFunctionMode):
         for original in self._originals.values():
             if original.value is None and original.version not in (-1, _version_of(original)):
                 raise UserError(
-                    f"a trial forward pass at start-up changed {original.name}, which is outside the model and too "
-                    "large to back up and restore; modify it only between steps, or make it part of the model"
+                    f"the model's forward changes {original.name}, a large tensor outside the model, so start-up "
+                    "cannot undo its test pass; register that tensor as a buffer, or change it only between steps"
                 )
 
     def _close(self) -> None:

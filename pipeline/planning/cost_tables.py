@@ -672,7 +672,7 @@ def _spans(values: Sequence[float], empty: float = 0.0) -> Floats:
     """Return the (i, j) sums of the values i to j - 1, with `empty` for empty ranges."""
     sums = np.array([*accumulate(values, initial=0.0)])
     spans = sums[None, :] - sums[:, None]
-    return np.where(_before(len(sums)), spans, empty)
+    return np.where(np.tri(len(sums), dtype=bool), empty, spans)
 
 
 def _largest(values: Sequence[float]) -> Floats:
@@ -681,10 +681,6 @@ def _largest(values: Sequence[float]) -> Floats:
     for i in range(len(values)):
         maxima[i, i + 1 :] = np.maximum.accumulate(values[i:])
     return maxima
-
-
-def _before(size: int) -> NDArray[np.bool_]:
-    return np.arange(size)[:, None] < np.arange(size)[None, :]
 
 
 @cache

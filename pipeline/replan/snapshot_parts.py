@@ -50,7 +50,7 @@ def write_part(
     except OSError as error:
         needed_bytes = sum(stored.nbytes for stored in index.values())
         why = describe_write_error(error, store.folder(snapshot), needed_bytes=needed_bytes)
-        raise UserError(f"stage {stage} cannot write: {why}") from None
+        raise UserError(f"stage {stage} cannot write its part of the snapshot: {why}") from None
 
 
 def convert_part(

@@ -32,7 +32,7 @@ from pipeline.replicas.elastic import ElasticReplicas, ReplicaSection
 from pipeline.replicas.elastic_group import ElasticGroup, Endpoint
 from pipeline.replicas.flat_params import StageVector
 from pipeline.replicas.health import NO_CHECKS, ReplicaHealth
-from pipeline.replicas.mixer_table import mixer_for
+from pipeline.replicas.mixer_table import mixer_for, with_rounding
 from pipeline.replicas.mixers import DirectMixer, Mixer, NullMixer, ReceivingMixer
 from pipeline.replicas.momentum import MomentumPolicy
 from pipeline.replicas.p2p.slices import MIN_SLICE_BYTES
@@ -44,7 +44,7 @@ from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.protocols import NoReducer, Reducer, WeightMixer
 from pipeline.stage.weights import Weights
 from pipeline.sync.compression.rounded_weights import WeightRounding
-from pipeline.sync.model_averaging.adpsgd import AdPsgd, RoundedAdPsgd
+from pipeline.sync.model_averaging.adpsgd import AdPsgd
 from pipeline.sync.model_averaging.streaming_diloco import StreamingDiLoCo
 from pipeline.sync.protocol import BaseSynchroniser, begin_anew, declares, pushes_early
 from pipeline.transport.protocol import Transport
@@ -331,9 +331,7 @@ class ReplicaBuilder:
 
     def _make_calling_mixer(self, kind: type[Mixer], section: SectionParts, health: ReplicaHealth) -> Mixer:
         """Build a mixer that calls the synchroniser's `mix`."""
-        sync = section.sync
-        if type(sync) is AdPsgd and section.rounding is not None:
-            sync = RoundedAdPsgd(seed=sync.seed, rounding=section.rounding, is_remote=section.endpoint.p2p.is_remote)
+        sync = with_rounding(section.sync, section.rounding, section.endpoint.p2p.is_remote)
         pushes = pushes_early(sync, norm=self.options.norm)
         overlaps = kind is DirectMixer and self._may_overlap(section)
         background: BackgroundRunner

@@ -17,7 +17,7 @@ from pipeline.stage.optim.rounding import DROPPED_BITS, round_into, rounding_see
 from pipeline.stage.optim.state import keyed_momenta
 from pipeline.stage.sections import StageSection
 from pipeline.stage.stage import Stage
-from pipeline.stage.state_dict import Home, averaged_homes, floating_buffers
+from pipeline.stage.state_dict import averaged_homes, floating_buffers
 from pipeline.stage.weights import spans_of
 from pipeline.sync.compression.ops.chunking import PIECE, max_abs
 from pipeline.sync.protocol import Part
@@ -26,10 +26,6 @@ MASK = 1e36  # weights beyond this magnitude stand for minus infinity; a sum of 
 # The keys of optimiser state and statistics whose sign is known. Any other tensor's sign is checked.
 SIGNED = ("momentum_buffer", "velocity", "exp_avg", "grad_avg", "running_mean")
 NON_NEGATIVE = ("exp_avg_sq", "running_var")
-
-
-def _statistics_of(stage: Stage, section: StageSection | None) -> Sequence[Home]:
-    return section.statistics if section else averaged_homes(stage.modules)
 
 
 def _overlaps(sizes: Sequence[int], span: slice) -> Iterator[tuple[int, slice, slice]]:
@@ -91,7 +87,7 @@ class StageVector:
             optimizer.kept if gradients and isinstance(optimizer, GradientStash) else list
         )
         self._state: Callable[[], list[tuple[str, Tensor]]] = self._optimizer_state if state else list
-        self._statistics = _statistics_of(stage, section) if buffers else ()
+        self._statistics = (section.statistics if section else averaged_homes(stage.modules)) if buffers else ()
         self.slot_numbers = range(len(stage.weights.slots)) if section is None else section.slots
         slots = [stage.weights.slots[number] for number in self.slot_numbers]
         self._spans = spans_of(slots)

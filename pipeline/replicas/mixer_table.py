@@ -1,10 +1,13 @@
 """The table that gives a synchroniser its mixer, by its timing and its promises. DESIGN.md lists the results."""
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 from pipeline.replicas.background_mixer import BackgroundMixer
 from pipeline.replicas.delayed_mixer import DelayedMixer
 from pipeline.replicas.mixers import DirectMixer, Mixer, ReceivingMixer
+from pipeline.sync.compression.rounded_weights import WeightRounding
+from pipeline.sync.model_averaging.adpsgd import AdPsgd, RoundedAdPsgd
 from pipeline.sync.model_averaging.group_mean import GroupMean
 from pipeline.sync.protocol import BaseSynchroniser, declares, inherits_mix
 from pipeline.sync.timing import Timing
@@ -29,6 +32,18 @@ MIXERS = (
     Row("blocking", "borrows_weights", DirectMixer),  # `mix` on the live weights
     Row(None, None, Mixer),  # `mix` on a copy of the weights
 )
+# The synchronisers that exchange weights themselves, and their variants under --compressor. A subclass keeps its `mix`.
+ROUNDED = {AdPsgd: RoundedAdPsgd}
+
+
+def with_rounding(
+    sync: BaseSynchroniser, rounding: WeightRounding | None, is_remote: Callable[[int], bool]
+) -> BaseSynchroniser:
+    """Return the synchroniser that a mixer calls, if weights are rounded on their way to remote replicas."""
+    for plain, rounded in ROUNDED.items():
+        if rounding is not None and type(sync) is plain:
+            return rounded(seed=sync.seed, rounding=rounding, is_remote=is_remote)
+    return sync
 
 
 def mixer_for(sync: BaseSynchroniser, *, updates_separately: bool) -> MixerClass:

@@ -371,7 +371,7 @@ def test_a_command_that_is_not_python_with_heturun_is_refused_and_a_job_without_
         (["sh", "train.sh"], 2, "--compressor: sh is not a Python program"),
         ([str(bare), "train.py"], 2, f"{bare} cannot import heturun.ddp_int8; install"),
         (["./tool"], 2, f"{bare} cannot import heturun.ddp_int8; install"),
-        ([sys.executable, "train.py"], 0, "train.py has not trained a DistributedDataParallel model"),
+        ([sys.executable, "train.py"], 0, "it needs a DistributedDataParallel model in train.py"),
     ]:
         done = heturun("-w", "1", "--env", "PYTHONPATH=", *OPTION, *command, cwd=tmp_path)
         assert done.returncode == status and message in done.stderr and "Traceback" not in done.stderr, done.stderr

@@ -144,9 +144,7 @@ def _only_adapter(directory: Path, where: str) -> tuple[str, Any]:
     """Return the name and the config of the one adapter among a checkpoint's files."""
     folders = [path.parent for path in directory.rglob(ADAPTER_CONFIG)]
     if not folders:
-        raise UserError(
-            f"{where} has no adapter config; export it without --merge, or resume the run and {skeletons.IN_THE_SCRIPT}"
-        )
+        raise UserError(f"{where} has no adapter config; pass a peft model's checkpoint, or remove --merge")
     if len(folders) > 1:
         raise UserError(
             f"{where} has {len(folders)} adapters, but only one can be merged; export it without --merge, "

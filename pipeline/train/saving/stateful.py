@@ -165,15 +165,12 @@ class States:
         """Report what loading a stored state would use, given the names of its tensors and the keys of its values."""
         stored_kinds = {kind_of(name) for name in names}
         wanted_kinds = {kind for member in self.members for kind in member.kinds}
-        taken = {kind for kind in stored_kinds if self._accepts(kind)}
+        taken = {kind for kind in stored_kinds if any(member.accepts(kind) for member in self.members)}
         taken |= wanted_kinds & set(values)
         unknown_values = set(values) - {member.name for member in self.members}
         left_out = (stored_kinds | unknown_values) - taken
         reinitialised = wanted_kinds - taken
         return LoadReport(_describe(taken), _describe(left_out), _describe(reinitialised))
-
-    def _accepts(self, kind: str) -> bool:
-        return any(member.accepts(kind) for member in self.members)
 
 
 def _describe(kinds: Iterable[str]) -> tuple[str, ...]:
