@@ -1,9 +1,7 @@
 """The records of a metrics file that lead to the job's last weights, each with the job's totals.
 
-    attempt 1    window  window  checkpoint  window  window  X       the last two are dropped
-    attempt 2                    settings    window  window  window
-
-The files of release 0.5.0 and earlier have no totals, so their totals are rebuilt from the windows' rates.
+attempt 1    window  window  checkpoint  window  window  X       the last two are dropped
+attempt 2                    settings    window  window  window
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -11,7 +9,7 @@ from itertools import pairwise
 from pathlib import PurePath
 from typing import Any, NamedTuple
 
-import numpy as np
+from heturun.compare.record_migrations import with_totals
 
 Record = Mapping[str, Any]
 Gap = tuple[int, int]  # records may be missing after the first of these updates, and until the second
@@ -42,7 +40,8 @@ class History(NamedTuple):
         records: list[Record] = []
         for record in self.of_kind(kind):
             if "update" in record:
-                records = _before_update(records, record["update"])
+                while records and records[-1]["update"] >= record["update"]:
+                    records.pop()
                 records.append(record)
         return records
 
@@ -53,7 +52,8 @@ def read_history(records: Sequence[Record]) -> History:
     whole = History(records)
     attempts = max(1, len(whole.of_kind("settings")))
     if not all("trained_s" in record for record in whole.of_kind("window", "validation")):
-        return History(_with_totals_from_rates(whole), attempts)
+        totalled = with_totals(whole.of_kind("settings", "window"), whole.one_per_update("validation"))
+        return History([*whole.of_kind("settings", "start", "sent"), *totalled], attempts)
     kept: list[Record] = []
     repeated_s = 0.0
     for record in records:
@@ -97,51 +97,3 @@ def _of_last_job(records: Sequence[Record]) -> Sequence[Record]:
 def _is_within(path: str, directory: str) -> bool:
     """Return whether `path` may be inside `directory`; either may be relative to an unknown working directory."""
     return PurePath(directory).name in PurePath(path).parts
-
-
-def _before_update(records: list[Record], update: int) -> list[Record]:
-    while records and records[-1]["update"] >= update:
-        records.pop()
-    return records
-
-
-def _with_totals_from_rates(history: History) -> list[Record]:
-    windows = _windows_from_rates(history)
-    totals_by_update = {0: (0.0, 0.0)}
-    for window in windows:
-        totals_by_update[window["update"]] = (window["trained_s"], window["trained_samples"])
-    updates = list(totals_by_update)
-    seconds, samples = zip(*totals_by_update.values(), strict=True)
-
-    validations = []
-    for record in history.one_per_update("validation"):
-        update = record["update"]
-        # A run that stops early has no window for its last steps, which count at the mean speed.
-        stretch = max(1.0, update / max(1, updates[-1]))
-        totals = {
-            "trained_s": stretch * float(np.interp(update, updates, seconds)),
-            "trained_samples": stretch * float(np.interp(update, updates, samples)),
-        }
-        validations.append({**record, **totals})
-    return [*history.of_kind("settings", "start", "sent"), *windows, *validations]
-
-
-def _windows_from_rates(history: History) -> list[Record]:
-    """Return the windows with totals. A fast pipeline writes several windows for one update; these are not repeats."""
-    windows: list[Record] = []
-    has_resumed = False
-    for record in history.of_kind("settings", "window"):
-        if record["event"] == "settings":
-            has_resumed = True
-            continue
-        if has_resumed or (windows and record["update"] < windows[-1]["update"]):
-            windows = _before_update(windows, record["update"])
-        has_resumed = False
-        before = windows[-1] if windows else {"update": 0, "trained_s": 0.0, "trained_samples": 0.0}
-        seconds = record["step_s"] * max(1, record["update"] - before["update"])
-        totals = {
-            "trained_s": before["trained_s"] + seconds,
-            "trained_samples": before["trained_samples"] + record["samples_per_s"] * seconds,
-        }
-        windows.append({**record, **totals})
-    return windows

@@ -1,7 +1,4 @@
-"""Turn the copies of job records that a start has found into one claim for each job, for `start_rule.py`.
-
-The records of earlier releases lack some facts. They are filled in here, so that the rule knows one kind of record.
-"""
+"""Turn the copies of job records that a start has found into one claim for each job, for `start_rule.py`."""
 
 import os
 import re
@@ -11,12 +8,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from heturun.launch.journal_file import NAME as JOURNAL_NAME
-from heturun.replan.host.state import KEY_LINK, saved_states
 from heturun.replan.host.stored_job import Claim, StoredJob, job_name, job_to_continue
-from heturun.replan.host.survey import claim_of, snapshot_manifest
-from heturun.replan.start_rule import Checkpoint, Command, Directory
+from heturun.replan.job_migrations import with_missing_facts
+from heturun.replan.start_rule import Command, Directory
 from pipeline.checkpointing.job_link import JobLink, read_link
-from pipeline.checkpointing.manifest import from_text
 
 # Matches the line of a journal that announces a job.
 ANNOUNCED_JOB = re.compile(r" note +(?:adopted the )?job (\w+-\w+) (?:is new|continues|has no|of an)")
@@ -40,21 +35,10 @@ def known_jobs(command: Command, directory: Directory, claims: Iterable[Claim], 
         if command.is_trainer and not directory.link.key_file:  # 0.11.0 found a Trainer's job only by its key
             merged[identity] = merged[identity]._replace(job=replace(merged[identity].job, is_linked=True))
 
-    jobs = []
-    for claim in merged.values():
-        job = claim.job
-        if job.checkpoint is None and not job.is_linked:
-            # Up to 0.9.0, a key file's job got no link, and ran alongside the linked job; the further one counts.
-            is_behind = linked_step is not None and job.step <= linked_step and claim.digest != command.key_digest
-            job = replace(job, has_link=is_behind)
-        if job.checkpoint is None:
-            job = replace(job, checkpoint=_first_checkpoint(job, directory.newest))
-        if job.origin is None:
-            job = replace(job, origin=_origin(command, directory.newest, is_repeated=is_repeated))
-        if not job.directory and claim.name in directory.names:
-            job = replace(job, directory=command.directory)
-        jobs.append(claim._replace(job=job))
-    return jobs
+    return [
+        with_missing_facts(claim, command, directory, linked_step=linked_step, is_repeated=is_repeated)
+        for claim in merged.values()
+    ]
 
 
 def _merge(copies: Sequence[Claim]) -> Claim:
@@ -88,45 +72,6 @@ def _with_link(claim: Claim | None, link: JobLink) -> Claim:
         checkpoint=link.checkpoint if job.checkpoint is None else job.checkpoint,
     )
     return claim._replace(job=job, key_file=claim.key_file or link.key_file)
-
-
-def _first_checkpoint(job: StoredJob, newest: Checkpoint | None) -> str:
-    """Return the checkpoint that a job of 0.9.0 or earlier has found. A key file's job gets the benefit of a doubt."""
-    if newest is None or (job.is_linked and newest.written_at >= job.started_at):
-        return ""
-    return newest.name
-
-
-def _origin(command: Command, newest: Checkpoint | None, *, is_repeated: bool) -> str:
-    """Return what a job without a recorded origin began from: the command's, unless that is a new roll-back."""
-    is_jobs_own = is_repeated or (newest is not None and newest.origin == command.origin)
-    return "" if command.rolls_back and not is_jobs_own else command.origin
-
-
-def claims_without_directory(command: Command, directory: Directory, working_directory: str) -> list[Claim]:
-    """Return this host's jobs whose record has no directory, although their snapshots show the command's.
-
-    Up to 0.10.0, the launcher did not know a directory that the script computes. A relative path proves little, so such
-    a job counts as the directory's only if it has written the newest checkpoint too; else it merely gets a warning.
-    """
-    claims = []
-    for state in saved_states():
-        job = state.job
-        is_found_already = state.digest == command.key_digest or state.name in directory.names
-        if job is None or job.directory or job.is_linked or is_found_already:
-            continue
-        try:
-            manifest = from_text(snapshot_manifest(state))
-        except ValueError:  # this host has no manifest of the job
-            continue
-        path = manifest.values.get("settings", {}).get("checkpoint")
-        if not path or os.path.realpath(Path(working_directory, path)) != command.directory:
-            continue
-        is_proved = directory.newest is not None and directory.newest.run == manifest.run
-        has_key_file = (state.path / KEY_LINK).is_symlink()
-        job = replace(job, directory=command.directory, host=command.host, is_linked=not has_key_file)
-        claims.append(claim_of(state, replace(job, has_link=not is_proved), with_key=True))
-    return claims
 
 
 def names_in(path: Path) -> frozenset[str]:

@@ -27,7 +27,8 @@ from heturun.replan.host import stored_job
 from heturun.replan.host.keys import read_key
 from heturun.replan.host.stored_job import Claim, StoredJob
 from heturun.replan.host.survey import local_claims
-from heturun.replan.known_jobs import claims_without_directory, known_jobs, names_in, with_names
+from heturun.replan.job_migrations import claims_without_directory
+from heturun.replan.known_jobs import known_jobs, names_in, with_names
 from heturun.replan.start_rule import Checkpoint, Command, Directory, Start, decide_start
 from pipeline.checkpointing.directory import VALUES_FILE, head_of
 from pipeline.checkpointing.job_link import (
