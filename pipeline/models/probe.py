@@ -8,7 +8,7 @@ On the CPU, a weight in a mapped file needs no copy: the trial borrows its memor
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from threading import RLock
@@ -104,7 +104,7 @@ class Probe(TorchFunctionMode):
     @contextmanager
     def open(self) -> Iterator[Probe]:
         """Take the weights out of the model, and restore everything afterwards."""
-        with _ONE_AT_A_TIME, kept_generators(self.device), ExitStack() as stack:
+        with _ONE_AT_A_TIME, self._kept_generators(), ExitStack() as stack:
             with _plainly():
                 self.reachable = Reachable(self.model, self._code)
                 self.python_state = PythonState(self.reachable.holders)
@@ -114,6 +114,9 @@ class Probe(TorchFunctionMode):
             self.reset()
             yield self
             self._check_uncopied()
+
+    def _kept_generators(self) -> AbstractContextManager[None]:
+        return kept_generators(self.device)
 
     def _take_stock(self) -> dict[int, _Original]:
         members = {id(tensor) for tensor in (*self.model.parameters(), *self.model.buffers())}

@@ -199,13 +199,17 @@ def _can_wait(group: _Group) -> bool:
     if group.has_output or len(group.forks) > MAX_FORKS:
         return False
     inner = [*group.forks, *(node for node in group.nodes if not _is_leaf(node))]
-    if not all(_BUILT_IN.fullmatch(type(node).__name__) and not _saves_through_hooks(node) for node in inner):
+    if not all(_is_built_in(node) and not _saves_through_hooks(node) for node in inner):
         return False
     return not any(map(_has_result_hook, group.forks))
 
 
 def _is_leaf(node: Node) -> bool:
     return type(node).__name__ == _LEAF
+
+
+def _is_built_in(node: Node) -> bool:
+    # The name of a custom Function's node ends in "Backward", without a number.
     return _BUILT_IN.fullmatch(type(node).__name__) is not None
 
 

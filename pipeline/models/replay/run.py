@@ -239,7 +239,7 @@ class Run(TorchFunctionMode):
 
     def _unit_event(self, unit: Unit, call: Callable[[], Any], arguments: Sequence[Any]) -> Any:
         """Replay or compute a unit, with the effects that leave it through forward hooks and attributes."""
-        self._advance(self._plan.positions.get(unit.path, 0), arguments)
+        self._advance(self._position_of(unit), arguments)
         replayed = self._replayed < len(self._events)
         if not (replayed or unit.path in self._shell.held):
             raise _other_path(f"calls {unit.path}, which the first batch did not call at this point")
@@ -255,6 +255,9 @@ class Run(TorchFunctionMode):
                     self._shell.restore_afterwards(module, name)
                 setattr(module, name, value)
         return result
+
+    def _position_of(self, unit: Unit) -> int:
+        return self._plan.positions.get(unit.path, 0)
 
     def _compute(self, unit: Unit, call: Callable[[], Any]) -> tuple[Any, list[Any], list[Any]]:
         """Return a unit's result, the arguments of its forward hooks, and the tensors that it left in attributes."""

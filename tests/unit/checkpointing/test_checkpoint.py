@@ -323,6 +323,7 @@ def save_on_a_host_of_its_own(store: Path, directory: Path, rank: int, size: int
     """Each rank sees its own folder under the same name, as two hosts without a shared file system do."""
     os.chdir(directory / str(rank))
     stat = os.stat
+    listdir = os.listdir
 
     def stat_of_this_host(path, **options):
         if rank and ".tmp-" in os.path.basename(path):
@@ -330,6 +331,7 @@ def save_on_a_host_of_its_own(store: Path, directory: Path, rank: int, size: int
         return stat(path, **options)
 
     os.stat = stat_of_this_host
+    os.listdir = lambda path: [name for name in listdir(path) if not rank or ".tmp-" not in name]
     save_a_stage(store, directory, rank, size, conn)
 
 
