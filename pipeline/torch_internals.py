@@ -65,6 +65,7 @@ __all__ = [
     "is_profiling",
     "loader_fetch_functions",
     "loader_worker",
+    "module_call_code",
     "parse_to",
     "preserving_versions",
     "private",
@@ -210,6 +211,11 @@ def is_forward_ad_active() -> bool:
 def is_caching_parametrisations() -> bool:
     """Whether a context of `parametrize.cached` is active."""
     return bool(private(torch.nn.utils.parametrize, "_cache_enabled"))
+
+
+def module_call_code() -> object:
+    """Return the code of the frame that every call of a module has."""
+    return private(torch.nn.Module, "_call_impl").__code__
 
 
 def is_in_backward() -> bool:

@@ -42,6 +42,7 @@ def differences(comparison: Comparison) -> list[str]:
     """Return a line for every setting that differs between trials, and for runs whose settings are all equal."""
     values_by_label = _values_by_label(comparison)
     names = dict.fromkeys(name for values in values_by_label.values() for name in values)
+    names.pop("blocks_per_stage", None)  # see `partition_lines`
     scenarios = {result.trial.scenario for result in comparison.results}
     has_scenarios = any(scenario_name(scenario) != scenario for scenario in scenarios)  # with flags of their own
     lines = []

@@ -358,7 +358,10 @@ def predict(
 ) -> Prediction:
     """Simulate a run with these settings. If `trace` is a directory, write a trace there as --trace would."""
     measured = _read_profile_file(settings, profile)
-    return _run(_start(settings, placement, servers=servers, measured=measured, offers=offers), trace=trace)
+    started = _start(settings, placement, servers=servers, measured=measured, offers=offers)
+    for remark in started.remarks:
+        print(remark, file=sys.stderr)
+    return _run(started, trace=trace)
 
 
 class _Started(NamedTuple):

@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from types import TracebackType
 from typing import TYPE_CHECKING
 
+from pipeline.core import patches
 from pipeline.core.error_report import ErrorReport, find_gpu_error, report_of
 from pipeline.core.extra_arguments import HOST_DIRECTORY
 from pipeline.core.log import get_logger
@@ -56,6 +57,7 @@ def before_refusal(rescue: Callable[[], str | None]) -> None:
     """Register `rescue`, replacing any earlier one, to run if a `UserError` ends the script and extend its message."""
     _rescues[:] = [rescue]
     if sys.excepthook is sys.__excepthook__:  # there is no launcher
+        patches.UNCAUGHT_ERRORS.note()
         sys.excepthook = _report_with_rescue
 
 

@@ -121,7 +121,7 @@ UNCAUGHT_ERRORS = Patch(
     "sys",
     "sys.excepthook",
     "After an error in a script, the launcher must be told, MPI's ranks ended, and trained weights saved.",
-    assigned_in="frontend/job.py hf_trainer/whole/rescue.py",
+    assigned_in="frontend/job.py cluster/exit_handler.py",
 )
 
 # --- splitting a model

@@ -3,7 +3,7 @@
 import sys
 from types import FrameType
 
-from torch import nn
+from pipeline.torch_internals import module_call_code
 
 NUMBER_READS = ("item", "__float__")
 OTHER_READS = (
@@ -34,6 +34,7 @@ def calling_packages() -> tuple[str, str]:
 def is_in_module() -> bool:
     """Whether this thread is inside the call of an `nn.Module`."""
     frame: FrameType | None = sys._getframe()
-    while frame is not None and frame.f_code is not nn.Module._call_impl.__code__:
+    code = module_call_code()
+    while frame is not None and frame.f_code is not code:
         frame = frame.f_back
     return frame is not None

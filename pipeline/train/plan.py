@@ -4,7 +4,6 @@ decisions, task ─► partition, ties ─► sampler ─► step schedule ─�
 """
 
 import math
-import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -18,7 +17,6 @@ from torch import Tensor
 from pipeline.checkpointing.resume import Batching, ResumeState, kept_value
 from pipeline.core.actions import Op
 from pipeline.core.config.base import FIT
-from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.core.sections import Partitions, Sections
 from pipeline.errors import UserError
@@ -284,6 +282,7 @@ class RunPlan:
     unequal: Partitions = ()  # the `counts` of each pipeline, unless all are the same
     unequal_ties: tuple[tuple[Tie, ...], ...] = ()  # the `ties` of each pipeline, if they are unequal
     peak_samples_per_s: float | None = None  # speed of a pipeline that never waits, if its blocks were measured
+    is_trial: bool = False  # whether `heturun compare` runs this job
 
     @property
     def settings(self) -> Settings:
@@ -321,7 +320,7 @@ class RunPlan:
 
     @property
     def recovers_in_out(self) -> bool:
-        return self.step_schedule is not None and recovers_in_out(self.settings)
+        return self.step_schedule is not None and recovers_in_out(self.settings, is_trial=self.is_trial)
 
     @property
     def partitions(self) -> Partitions:
@@ -380,10 +379,9 @@ class RunPlan:
         return replace(self, decisions=self.decisions.add(checkpoint=directory, resume=directory))
 
 
-def recovers_in_out(settings: Settings) -> bool:
+def recovers_in_out(settings: Settings, *, is_trial: bool) -> bool:
     """Return whether a run of `fit` or of a script with these options keeps a recovery checkpoint in --out."""
-    is_measurement = settings.emulate is not None or is_switched_on(os.environ, TRIAL)
-    return not (settings.saves_state or settings.evaluate or is_measurement)
+    return not (settings.saves_state or settings.evaluate or settings.emulate is not None or is_trial)
 
 
 def plan_run(

@@ -133,7 +133,8 @@ def train(settings: Settings | Decisions, task: Task, world: World, *, hooks: Ru
 def _catching_signals(settings: Settings, world: World) -> AbstractContextManager[None]:
     if settings.saves_state:
         return saving_on_signals(settings.grace_s, world.control)
-    if recovers_in_out(settings) and not settings.is_elastic_on(world.num_pipelines) and not has_own_handlers():
+    recovers = recovers_in_out(settings, is_trial=is_switched_on(os.environ, TRIAL))
+    if recovers and not settings.is_elastic_on(world.num_pipelines) and not has_own_handlers():
         return saving_on_signals(settings.grace_s, world.control, is_deferred=True)
     return nullcontext()
 

@@ -29,6 +29,8 @@ DERIVES_SETTINGS = {
     "train/choices/speed_advice.py:predicted_gains": "candidates whose speed is only printed",
     "train/choices/overlap.py:with_overlap": "candidates whose time or memory is estimated",
     "train/choices/prediction.py:with_prediction": "the same",
+    "train/choices/graphs.py:predicted_gain": "the same",
+    "train/choices/graphs.py:fit_in_memory": "the same",
     "train/prediction_rules.py:changes_gradients": "asks what the synchroniser would do without teams",
     "api/loop.py:_follow_loader": "a DataLoader's num_workers is a request of the user",
 }

@@ -86,7 +86,8 @@ def test_an_uncaught_exception_prints_its_traceback_and_gives_status_1(start: St
 
 
 def test_a_signal_to_the_proxy_reaches_the_scripts_handler(start: Start) -> None:
-    process = start("signal.signal(15, lambda *_: sys.exit(7)); print(flush=True); time.sleep(60)")
+    # Python would notice a signal that arrives just before one long sleep only after that sleep.
+    process = start("signal.signal(15, lambda *_: sys.exit(7)); print(flush=True); [time.sleep(1) for _ in range(60)]")
     process.stdout.readline()
     process.send_signal(signal.SIGTERM)
     assert process.wait(30) == 7

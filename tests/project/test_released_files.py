@@ -167,11 +167,11 @@ def test_the_results_of_a_comparison_are_read_and_written_again_whole(tmp_path):
     [
         ("7ddd3acf", ("1.38", "1.37")),
         ("4f0b6f8c", ("1.37", "1.47")),
-        ("3738643f", ("1.31", "1")),
-        ("b7731d82", ("1.25", "2")),
-        ("be493c85", ("1.04", "1")),
+        ("3738643f", ("1.31", "1.00")),
+        ("b7731d82", ("1.25", "2.00")),
+        ("be493c85", ("1.04", "1.00")),
         ("da5cbc89", ("0.402", "0.398")),
-        ("e078bc71", ("1.06", "0.682")),
+        ("e078bc71", ("1.06", "0.68")),
     ],
 )
 def test_a_comparison_with_a_target_is_continued_without_repeating_a_run(release, seconds, tmp_path, monkeypatch):

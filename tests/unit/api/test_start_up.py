@@ -323,7 +323,8 @@ def test_a_given_example_is_traced_in_place_of_the_first_samples():
 
     sizes = Mock()
     heturun.fit(Net(), (X, Y), loss=loss, example=(X[:3], Y[:3]), microbatches=1)
-    assert [call.args[0] for call in sizes.call_args_list] == [3, 6, 2, 4, 8]  # the trace, the loss's test, the step
+    traced, *tested, trained = (call.args[0] for call in sizes.call_args_list)
+    assert (traced, tested, trained) == (3, [6, 2, 3, 2, 4], 8)
 
 
 # --- what is split

@@ -167,7 +167,7 @@ def test_finished_jobs_are_compared_without_training(jobs, monkeypatch, capsys):
     assert [line for line in printed.partition("Warnings:")[0].splitlines() if line.startswith("- ")] == [
         "- synchroniser: allreduce for exact; local_sgd for local",
         "- --partition: 4,4 for exact; 3,5 for local",
-        "- blocks per stage: 4,4 for exact; 3,5 for local",
+        "- the runs differ: 4,4 and whole batches for exact; 3,5 and whole batches for local",
     ]
     assert "replicas that drift apart between averaging rounds for local" in printed
     assert {"validation-acc.png", "validation-loss.png"} <= {file.name for file in Path("report").iterdir()}

@@ -181,7 +181,7 @@ def test_many_scenarios_go_into_rows(axes_of) -> None:
 
 def test_tables_have_the_units_of_the_charts_and_say_what_their_columns_mean(page_of) -> None:
     visible = page_of(Comparison(results=tuple(SEEDS), target=Target.parse("acc=75%")))
-    assert "time to target (min)" in visible and "3.33 (1.67 to 5)" in visible and "after 3.33 min" in visible
+    assert "time to target (min)" in visible and "3.33 (1.67 to 5.00)" in visible and "after 3.33 min" in visible
     assert "sent to target (kB)" in visible and "final value (%)" in visible and "90 (80 to 90)" in visible
     assert visible.index("90 (80 to 90)") < visible.index("between the two") < visible.index("Whole runs")
 

@@ -94,17 +94,17 @@ def test_each_variant_gets_its_costs_to_the_target_and_a_miss_shows(launches, ca
     plain, quick, lossy = (line.split(" | ")[1:9] for line in Path("out/table.md").read_text().splitlines()[2:5])
     assert plain == [
         "3 of 3",
-        "20 (10 to 30)",
-        "10 (0 to 20)",
+        "20.0 (10.0 to 30.0)",
+        "10.0 (0.0 to 20.0)",
         "n/a",
         "160 (80 to 240)",
         "40 (20 to 60)",
         "91 (90 to 95)",
         "n/a",
     ]
-    assert quick[1:4] == ["5 (5 to 7.5)", "2.5 (2.5 to 5)", "4.00x"]
+    assert quick[1:4] == ["5.0 (5.0 to 7.5)", "2.5 (2.5 to 5.0)", "4.00x"]
     assert quick[7] == "+2 ± 2.5"  # of 1, 2 and 3 points
-    assert lossy[:4] == ["1 of 3", "missed (1 to missed)", "missed (0 to missed)", "n/a"]
+    assert lossy[:4] == ["1 of 3", "missed (1.0 to missed)", "missed (0.0 to missed)", "n/a"]
     assert lossy[6:] == ["nan", "n/a"]
     assert "quick reaches acc >= 90 % first, after 5 s; it is missed by lossy in 2 of 3 rounds." in printed
     assert Path("out/target.png").read_bytes().startswith(b"\x89PNG")
@@ -332,9 +332,9 @@ def test_a_malformed_target_is_refused(launches, text):
         run("--target", text)
 
 
-def test_a_seed_in_the_command_is_refused_since_the_rounds_would_ignore_it(launches):
-    with pytest.raises(UserError, match="--seed cannot be used with --target"):
-        run("--target", "acc=0.9", flags=["--seed", "7"])
+def test_the_rounds_count_up_from_a_seed_in_the_command(launches):
+    assert run("--target", "acc=0.9", "--rounds", "2", flags=["--seed", "1"]) == 0
+    assert [flags["--seed"] for flags in launches] == ["1"] * 3 + ["2"] * 3
 
 
 def test_a_validation_inside_a_window_is_interpolated_and_a_repeated_one_counts_once():

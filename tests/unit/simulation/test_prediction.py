@@ -237,7 +237,8 @@ def test_a_predicted_run_leaves_the_trace_that_a_real_one_does(
     said = capsys.readouterr().out
     (bubble,) = (float(line.split()[-1].rstrip("%")) / 100 for line in said.splitlines() if line.startswith("idle  "))
     assert bubble == pytest.approx(found["makespan_bubble"], abs=0.02)
-    assert re.search(r"pipeline 1 stage 0: compute ms per micro-batch +90.00\n", said) and "pipeline 1 as fast" in said
+    assert re.search(r"pipeline 1 stage 0: compute ms per micro-batch +30.00\n", said) and "pipeline 1 as fast" in said
+    assert re.search(r"pipeline 1 stage 0: stalled ms per micro-batch +60.00\n", said)
 
 
 # --- links

@@ -53,7 +53,8 @@ def test_replan_gets_all_the_work_that_a_slow_replica_can_do(simulate, slowdown,
 
 def test_replan_leaves_equal_devices_as_they_are(simulate):
     flags = "--placement 2x1 --pipeline 1f1b --batch-size 32"
-    assert simulate(f"{flags} --replan") == simulate(flags) | {"notes": ["--replan keeps this layout"]}
+    plain = simulate(flags)
+    assert simulate(f"{flags} --replan") == plain | {"notes": ["--replan keeps this layout", *plain["notes"]]}
 
 
 def test_replan_takes_an_emulated_model(simulate):

@@ -57,6 +57,7 @@ CHANGES = {
     "in_flight": ("emulated", NOISE, "--in-flight 4"),
     "predict_weights": ("bert", "--pipeline hetpipe", "--predict-weights"),
     "nccl_duplex": ("bert", "--extra-in-flight 1", "--nccl-duplex"),
+    "cuda_graphs": ("resnet", "--pipeline 1f1b", "--cuda-graphs on"),
     "recompute": ("resnet", "", "--recompute"),
     "clip_grad_norm": ("emulated", "--pipeline 1f1b", "--clip-grad-norm 1"),
     "norm_rule": ("emulated", "--pipeline pipedream --clip-grad-norm 1", "--norm-rule exact"),

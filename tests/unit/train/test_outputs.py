@@ -12,10 +12,11 @@ import torch
 from safetensors.torch import load_file
 
 from pipeline.checkpointing import dcp
+from pipeline.checkpointing.rescue import rescue_stage
 from pipeline.cluster.world import join_world
 from pipeline.errors import UserError
 from pipeline.report.training_log import LoggingRankWriter
-from pipeline.train.checks.output_paths import Output, check_outputs_writable, rank_outputs, rescue_weights
+from pipeline.train.checks.output_paths import Output, check_outputs_writable, rank_outputs
 from pipeline.train.choices.partitioning import balanced_partition
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.profiling.profile_cache import ProfileCache
@@ -169,24 +170,25 @@ def test_failed_export_saves_the_weights_to_a_fallback_location(
     assert (tmp_path / "out" / "summary.txt").exists(), "everything else is written"
 
 
-def test_rescued_weights_include_tied_aliases(tmp_path: Path) -> None:
+def test_rescued_weights_include_tied_aliases(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setenv("HETURUN_HOST", "w0")
     weight = torch.arange(4.0)
-    said = rescue_weights(
-        {"model.embed.weight": weight}, {"head.weight": "embed.weight"}, stage=0, stages=2, host="w0", folder=tmp_path
-    )
+    said = rescue_stage({"model.embed.weight": weight}, {"head.weight": "embed.weight"}, stage=0, stages=2, metadata={})
     (path,) = tmp_path.rglob("model-stage-0-of-2.safetensors")
     assert said == f"the weights of stage 0 are in {path} on w0"
     tensors = load_file(path)
     assert tensors.keys() == {"embed.weight", "head.weight"} and torch.equal(tensors["head.weight"], weight)
 
 
-def test_rescue_keeps_non_finite_weights_and_reports_its_own_failure(tmp_path: Path) -> None:
+def test_rescue_keeps_non_finite_weights_and_reports_its_own_failure(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     broken = {"model.w": torch.tensor([float("nan")])}
-    assert "are in" in rescue_weights(broken, {}, stage=1, stages=2, host="w0", folder=tmp_path)
+    assert "are in" in rescue_stage(broken, {}, stage=1, stages=2, metadata={})
     assert load_file(next(tmp_path.rglob("*.safetensors")))["w"].isnan().all()
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "nowhere"))
     fine = {"model.w": torch.ones(2)}
-    nowhere = tmp_path / "nowhere"
-    assert "could not be saved anywhere else" in rescue_weights(fine, {}, stage=1, stages=2, host="w0", folder=nowhere)
+    assert "could not be saved anywhere else" in rescue_stage(fine, {}, stage=1, stages=2, metadata={})
 
 
 def test_failing_log_writer_warns_once_and_the_others_continue(

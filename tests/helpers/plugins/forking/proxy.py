@@ -4,6 +4,7 @@ import contextlib
 import os
 import resource
 import runpy
+import select
 import signal
 import socket
 import sys
@@ -71,6 +72,8 @@ def hand_over(directory: str) -> None:
             name.write(f"{NAME_PREFIX}{pid}")
         _forward_signals(-pid if whole_group else pid)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
+        while not select.select([connection], [], [], 1)[0]:
+            pass  # Python notices a signal that arrives just before a wait only after that wait
         _exit_with(protocol.receive_status(connection))
 
 
