@@ -40,7 +40,7 @@ class LaunchCosts(NamedTuple):
     pass_s: float = 6e-4
     message_s: float = 4e-4
     update_s: float = 8e-4
-    replay_s: float = 2e-4
+    replay_s: float = 3e-4
 
     @property
     def trial_step_s(self) -> float:
