@@ -267,7 +267,7 @@ def draw_sweep(
                 axes.set_xticks(list(places.values()), [f"{place:g}" for place in places.values()])
             if not bars.as_dots:
                 axes.set_ylim(0, 1.04 * axes.get_ylim()[1])
-            axes.set_ylim(*_wide_enough(*axes.get_ylim(), bars.unit))
+            axes.set_ylim(*_wide_enough(axes.get_ylim(), bars.unit))
             axes.set(xlabel=sweep_axis(aggregates), ylabel=fill(bars.unit.after(bars.name), 24 if is_narrow else 48))
             axes.grid(alpha=0.2)
         if aggregates[0].figures.is_simulated and "simulated" not in rows[0].unit.name:
@@ -338,12 +338,12 @@ def _x_limits(values: Sequence[float], bars: Bars, *, margin: float) -> tuple[fl
     if bars.as_dots and values:
         spread = right - min(values) or abs(right) or 1.0
         left = min(values) - (X_MARGIN - 1) * spread
-    return _wide_enough(left, left + ((X_MARGIN if bars.as_dots else margin) * (right - left) or 1.0), bars.unit)
+    return _wide_enough((left, left + ((X_MARGIN if bars.as_dots else margin) * (right - left) or 1.0)), bars.unit)
 
 
-def _wide_enough(low: float, high: float, unit: Unit) -> tuple[float, float]:
+def _wide_enough(limits: tuple[float, float], unit: Unit) -> tuple[float, float]:
     """Return the limits of an axis; those of an accuracy are at least five points apart."""
-    return widened(low, high, LEAST_ACCURACY_SPAN / unit.size if unit == PER_CENT else 0.0)
+    return widened(limits, LEAST_ACCURACY_SPAN / unit.size if unit == PER_CENT else 0.0)
 
 
 def _draw_bar(axes: Any, aggregate: Aggregate, bars: Bars, *, place: int, colour: str, left: float) -> None:
@@ -418,7 +418,7 @@ def draw_curves(
             for axes in all_axes.flat:
                 dashed = axes.axhline(first.level / first.unit.size, color=theme.foreground, ls="--", linewidth=0.8)
             lines["target "] = dashed  # the space keeps it apart from a run of that name
-        all_axes[0, 0].set_ylim(*_wide_enough(*all_axes[0, 0].get_ylim(), first.unit))
+        all_axes[0, 0].set_ylim(*_wide_enough(all_axes[0, 0].get_ylim(), first.unit))
         _add_legend(figure, lines, columns=columns, is_narrow=is_narrow)
         return _saved(figure, file_format)
 

@@ -43,7 +43,7 @@ class Jobs:
         self.world = _join(args)
         self.latest: TrainerJob | None = None
         self.model_size: int | None = None  # number of the model's parameters, without the embeddings
-        self.identify: Callable[[], None]
+        self.identify: Callable[..., None]
         self._trainer = trainer
         self._is_making_loader = False  # whether the arguments show the global batch's size
         self._inherited: set[str]

@@ -10,7 +10,7 @@ from contextlib import closing
 from dataclasses import dataclass, replace
 from itertools import cycle
 from threading import current_thread, main_thread
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
@@ -55,7 +55,8 @@ def hide_rank_in_loader(loader: Any) -> None:
         base.worker_init_fn = _hiding_rank(base.dataset, base.worker_init_fn)
 
 
-class _OnChildsEnd(NamedTuple):
+@dataclass(frozen=True)
+class _OnChildsEnd:
     """A handler of SIGCHLD around torch's, which raises wherever the program is when a loader's process dies."""
 
     torchs: Callable[..., object]

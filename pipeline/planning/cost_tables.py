@@ -396,7 +396,8 @@ class CostTables:
 
     def limited_seconds(self, source: int, to: int) -> Floats:
         """Return (i,) seconds in which --hetero lets a micro-batch's input to block i pass between two workers."""
-        return self.entering / self.problem.worker_bytes_per_s.get((source, to), np.inf)
+        seconds: Floats = self.entering / self.problem.worker_bytes_per_s.get((source, to), np.inf)
+        return seconds
 
     def stage_link_users(self, links: Sequence[Link]) -> dict[Link, int]:
         """Return `link_users` for the links from stages to their successors."""

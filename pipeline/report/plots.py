@@ -151,7 +151,7 @@ def draw_accuracy_over_bytes(path: str | Path, reached: Curve) -> None:
     axes.plot([sent / 1e6 for sent, _ in reached], [accuracy for _, accuracy in reached], "o-", color="#f58518")
     axes.set_xlabel("MB sent between replicas, all workers")
     axes.set_ylabel("accuracy")
-    axes.set_ylim(*widened(*axes.get_ylim(), LEAST_ACCURACY_SPAN))
+    axes.set_ylim(*widened(axes.get_ylim(), LEAST_ACCURACY_SPAN))
     axes.set_title("Accuracy against bytes sent", loc="left")
     axes.grid(alpha=0.25)
     save_figure(figure, path)
@@ -165,7 +165,7 @@ def draw_metric_over_time(path: str | Path, name: str, points: Curve) -> None:
     axes.set_xlabel("training time, s")
     axes.set_ylabel(name)
     if name == "accuracy":
-        axes.set_ylim(*widened(*axes.get_ylim(), LEAST_ACCURACY_SPAN))
+        axes.set_ylim(*widened(axes.get_ylim(), LEAST_ACCURACY_SPAN))
     axes.set_title(f"Validation {name} against time", loc="left")
     axes.grid(alpha=0.25)
     save_figure(figure, path)
@@ -207,12 +207,13 @@ def draw_scaling(path: str | Path, found: Mapping[str, Sequence[tuple[int, float
     save_figure(figure, path)
 
 
-def widened(low: float, high: float, span: float) -> tuple[float, float]:
+def widened(limits: tuple[float, float], span: float) -> tuple[float, float]:
     """Return the limits of an axis, moved apart until they span at least this much.
 
-    >>> widened(94.0, 95.0, 5.0), widened(10.0, 95.0, 5.0)
+    >>> widened((94.0, 95.0), 5.0), widened((10.0, 95.0), 5.0)
     ((92.0, 97.0), (10.0, 95.0))
     """
+    low, high = limits
     margin = max(0.0, span - (high - low)) / 2
     return low - margin, high + margin
 

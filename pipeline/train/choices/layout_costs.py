@@ -190,10 +190,12 @@ def _lasting_limits(
     between_workers: dict[tuple[int, int], float] = {}
     to_replicas: dict[int, float] = {}
     for row in rows.values():
-        for edge, rate in hetero.edges(row).items() if hetero.links else ():
-            between_workers[edge] = min(rate, between_workers.get(edge, inf))
-        for place in row if hetero.replica_links else ():
-            to_replicas[place.stage] = min(hetero.replica_bandwidth(place), to_replicas.get(place.stage, inf))
+        if hetero.links:
+            for edge, rate in hetero.edges(row).items():
+                between_workers[edge] = min(rate, between_workers.get(edge, inf))
+        if hetero.replica_links:
+            for place in row:
+                to_replicas[place.stage] = min(hetero.replica_bandwidth(place), to_replicas.get(place.stage, inf))
     return between_workers, tuple(rate for _, rate in sorted(to_replicas.items()))
 
 

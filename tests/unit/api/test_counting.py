@@ -87,5 +87,5 @@ def test_a_lazy_model_is_observed_and_stays_lazy():
 def test_a_count_that_cannot_be_verified_is_printed(capsys):
     heturun.fit(HandWritten(), {"input_ids": IDS, "labels": IDS}, epochs=1, batch_size=8)
     assert "the loss is a mean over the samples" in capsys.readouterr().out
-    heturun.fit(HandWritten(), {"input_ids": IDS, "labels": IDS}, epochs=1, batch_size=1)
+    heturun.fit(HandWritten(), {"input_ids": IDS[:1], "labels": IDS[:1]}, epochs=1, batch_size=1)
     assert "could not be verified); micro-batches are weighted by their labels" in capsys.readouterr().out

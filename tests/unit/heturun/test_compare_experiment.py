@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from heturun.commands import compare
-from heturun.compare.differences import describe_setups, differences, warning_lines
+from heturun.compare.differences import describe_setups, differences, partition_lines, warning_lines
 from heturun.compare.metrics import RunMetrics, extract_metrics
 from heturun.compare.results import Comparison, Result, Trial
 from heturun.compare.storage import read_run
@@ -323,8 +323,10 @@ def test_a_setting_that_changes_between_rounds_is_listed_and_equal_runs_are_name
     )
     assert differences(Comparison(results=results)) == [
         "precision: float32 for a; bfloat16 mixed for b, c",
-        "blocks per stage: 2,3 or 3,2 for a; 3,2 for b, c",
         "b and c have identical heturun settings",
+    ]
+    assert partition_lines(Comparison(results=results)) == [
+        "the runs differ: 3,2 and whole batches for a, b, c; 2,3 and whole batches for a"
     ]
     assert describe_setups(Comparison(results=results))[1:] == [
         "For b and c, layout: L; devices: D; precision: bfloat16 mixed.",

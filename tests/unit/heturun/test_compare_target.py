@@ -99,11 +99,11 @@ def test_each_variant_gets_its_costs_to_the_target_and_a_miss_shows(launches, ca
         "n/a",
         "160 (80 to 240)",
         "40 (20 to 60)",
-        "91 (90 to 95)",
+        "91.00 (90.00 to 95.00)",
         "n/a",
     ]
     assert quick[1:4] == ["5.0 (5.0 to 7.5)", "2.5 (2.5 to 5.0)", "4.00x"]
-    assert quick[7] == "+2 ± 2.5"  # of 1, 2 and 3 points
+    assert quick[7] == "+2.0 ± 2.5"  # of 1, 2 and 3 points
     assert lossy[:4] == ["1 of 3", "missed (1.0 to missed)", "missed (0.0 to missed)", "n/a"]
     assert lossy[6:] == ["nan", "n/a"]
     assert "quick reaches acc >= 90 % first, after 5 s; it is missed by lossy in 2 of 3 rounds." in printed
