@@ -22,6 +22,7 @@ from torch.utils.data import Dataset
 import heturun
 from pipeline.datasets import synthetic
 from pipeline.datasets.base import Splits
+from pipeline.replicas import early_stop
 from tests import simulated_gpu
 from tests.conftest import thorough
 from tests.simulated_gpu.jobs import arguments
@@ -202,7 +203,9 @@ def count_collectives():
     def counting(collective):
         @functools.wraps(collective)
         def call(*args, **options):
-            counted[f"collectives {collective.__name__} in {sys._getframe(1).f_globals['__name__']}"] += 1
+            caller = sys._getframe(1).f_globals["__name__"]
+            if caller != early_stop.__name__:  # its thread asks for signals by the clock, not by the update
+                counted[f"collectives {collective.__name__} in {caller}"] += 1
             return collective(*args, **options)
 
         return call

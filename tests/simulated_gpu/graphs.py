@@ -17,6 +17,8 @@ from tests.simulated_gpu.memory import memory_of
 class DeviceGenerator:
     """Stands in for a CUDA generator, whose `state` can be shared with another generator."""
 
+    __class__ = torch.Generator  # for `isinstance`
+
     def __init__(self, state=None):
         self.state = torch.Generator() if state is None else state
 
