@@ -15,6 +15,7 @@ from pipeline.checkpointing import dcp
 from pipeline.checkpointing.emergency import SAVED_BY
 from pipeline.cluster import signals
 from pipeline.errors import Preempted
+from pipeline.selfcheck import asynchronous
 from pipeline.selfcheck.asynchronous import BusyPartialReduce
 from pipeline.selfcheck.replay import History
 from tests import cuda_stand_in
@@ -29,6 +30,7 @@ def run_the_doctors_scenario(folder):
     os.chdir(folder / str(rank))
     os.environ["HETURUN_ARGS"] = f"--placement 1x2 --device cuda {BusyPartialReduce.flags}"
     torch.cuda.set_device(rank)
+    asynchronous.BUSY_S = 0.5  # a batch must outlast a round, also on a busy machine
     experiment = BusyPartialReduce(torch.device("cuda", rank), 1, 2, folder)
     experiment.run()
     return experiment.record()

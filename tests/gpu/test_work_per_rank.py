@@ -67,15 +67,16 @@ class Work(NamedTuple):
 # twice, and waits for the gradient's norm. The ranks compare 8 further samples in each evaluation and epoch.
 #
 # A vote or another agreement is two collectives on the host: a gather and a broadcast.
-# An evaluation includes the end of an epoch, where each logged value is read by itself.
+# An evaluation includes the end of an epoch, where each logged value is read by itself, and where `fit` and the scripts
+# vote on a recovery checkpoint. Its fourth forward waits for its first, which limits the GPU's queue.
 BOUNDS = {
     # way:      update            stock's           evaluation        stock's
-    "fit":      (Work(1, 1, 0, 4), Work(1, 1, 0, 2), Work(1, 1, 9, 10), Work(1, 1, 1, 2)),
-    "pipeline": (Work(1, 1, 3, 5), Work(1, 1, 1, 2), Work(1, 1, 5, 8), Work(1, 1, 1, 2)),
+    "fit":      (Work(1, 1, 0, 4), Work(1, 1, 0, 2), Work(1, 1, 10, 12), Work(1, 1, 1, 2)),
+    "pipeline": (Work(1, 1, 3, 5), Work(1, 1, 1, 2), Work(1, 1, 6, 8), Work(1, 1, 1, 2)),
     "trainer":  (Work(1, 1, 6, 7), Work(1, 1, 1, 2), Work(1.5, 1, 5, 25), Work(1, 1, 1, 1 + BATCHES)),
     "own-loss": (Work(1, 1, 6, 7), Work(1, 1, 1, 2), Work(1.5, 1, 5, 25), Work(1, 1, 1, 1 + BATCHES)),
-    "resnet":   (Work(1, 1, 0, 2), Work(1, 1, 0, 2), Work(1, 1, 9, 9), Work(1, 1, 1, 2)),
-    "bert":     (Work(1, 1, 0, 2), Work(1, 1, 0, 2), Work(1, 1, 16, 8), Work(1, 1, 1, 2)),
+    "resnet":   (Work(1, 1, 0, 2), Work(1, 1, 0, 2), Work(1, 1, 10, 11), Work(1, 1, 1, 2)),
+    "bert":     (Work(1, 1, 0, 2), Work(1, 1, 0, 2), Work(1, 1, 17, 10), Work(1, 1, 1, 2)),
 }  # fmt: skip
 counted: Counter[str] = Counter()  # of this process, by "kind place"
 
