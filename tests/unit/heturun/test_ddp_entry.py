@@ -87,7 +87,7 @@ def test_a_program_without_a_model_is_warned_once_a_minute_after_it_seems_to_tra
         watch.wait_for_a_model()
         watch.warn_if_unused()
     assert sum(seconds) == pytest.approx(60, abs=2)
-    assert ["no effect so far, since train.py has not trained a" in line for line in lines] == [True]
+    assert ["no effect so far: it needs a DistributedDataParallel model" in line for line in lines] == [True]
 
 
 def test_a_command_whose_dependency_is_missing_says_how_to_install_it(tmp_path, monkeypatch, capsys):
