@@ -19,7 +19,7 @@ HELPERS = "from tests.helpers import training_check; training_check"
 def test_every_scenario_passes_on_cpus(tmp_path):
     done = run_check(tmp_path)
     assert verdicts(done.stdout) == ON_CPUS, done.stdout
-    assert "22 passed, 0 failed, 3 not tried" in done.stdout and "no GPU trained" in done.stdout
+    assert "22 passed, 0 failed, 4 not tried" in done.stdout and "no GPU trained" in done.stdout
     assert "median staleness of partial reduce" in done.stdout and "updates old" not in done.stdout
     assert "of the transfers" in done.stdout
     assert done.returncode == 0, done.stdout
