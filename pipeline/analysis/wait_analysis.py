@@ -12,10 +12,10 @@ each wait is followed transitively to a worker that was working meanwhile:
     stage 2   ───── F4 ───── B4 ─ |
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise, takewhile
+from itertools import pairwise
 from math import inf
 from statistics import median
 from typing import NamedTuple
@@ -134,7 +134,7 @@ def with_stalls(history: History, marks: Iterable[Span]) -> History:
         own = stalls[worker_id]
         begin = max(entry.start, entry.until)
         first = bisect_right(own, begin, key=lambda stall: stall[1])
-        inside = takewhile(lambda stall: stall[0] < entry.over, own[first:])
+        inside = own[first : bisect_left(own, entry.over, key=lambda stall: stall[0])]
         return entry._replace(stalls=tuple((max(begin, start), min(entry.over, end)) for start, end in inside))
 
     return {worker_id: [marked(worker_id, entry) for entry in entries] for worker_id, entries in history.items()}

@@ -79,9 +79,7 @@ class Tracer(Run):
         self._foreign_uses = defaultdict[int, set[int]](set)  # id of a parameter outside the model -> positions
         self._may_branch = False  # whether the loss function itself has read a value
         self._may_branch_in_model = False  # whether a forward has, since the last unit
-        self._within_reach: set[Origin] = (
-            set()
-        )  # the results that the program has held since then, and since the last unit
+        self._within_reach: set[Origin] = set()  # the results held after such a read, since the last unit
         self._previous = 0  # the position of the last event
         self._regions: dict[Any, int] = {}  # frame of a torch.utils.checkpoint call -> the position at its start
         # All Python state at the start, and the part of it that is outside the units.
