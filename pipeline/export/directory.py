@@ -33,6 +33,7 @@ _PROCESSING_FILES = re.compile(
 _CONFIG = "config.json"
 _CARD = "README.md"
 _TENSOR_SUFFIXES = (".safetensors", ".bin")
+_REPLACEABLE = ".replaceable"  # marks a directory previous-N that a later export may delete
 WEIGHTS_FILE = "model.safetensors"
 
 
@@ -88,15 +89,21 @@ def replace_export(source: Path, target: Path, *, init: str | None = None) -> No
 
 
 def _remove_superseded(previous: Path) -> None:
-    """Of the directories that were set aside with the same file names, keep the first and this newest one.
+    """Keep exports of two kinds that displace each other from filling the disk.
 
-    Those in between hold exports that would have been replaced, had another kind of export not displaced them.
+    The first directory with a set of file names always stays. A later one is marked, and the next one replaces it.
     """
     with suppress(OSError):
         names = set(os.listdir(previous))
-        alike = [path for _, path in _numbered(previous.parent) if set(os.listdir(path)) == names]
-        for path in alike[1:-1]:
-            shutil.rmtree(path)
+        earlier = [path for _, path in _numbered(previous.parent) if path != previous]
+        alike = [path for path in earlier if set(os.listdir(path)) - {_REPLACEABLE} == names]
+        if not alike:
+            return
+        (previous / _REPLACEABLE).touch()
+        logger.warning(f"{previous} is deleted when an export sets aside the same files again; rename it to keep it")
+        for path in alike:
+            if exists(path / _REPLACEABLE):
+                shutil.rmtree(path)
 
 
 def make_directory_of(file: Path) -> None:

@@ -160,16 +160,29 @@ def test_an_export_removes_what_killed_exports_left_and_spares_a_running_one(kin
     assert not list(parent.glob(".tuned*"))
 
 
-def test_alternating_exports_keep_the_first_and_the_newest_of_what_they_set_aside():
+def export_alternately(rounds):
+    """Export a model and an adapter in turn, and return the numbers of the models that are set aside."""
+
     def export(name, number):
         write_directory(lambda folder: save_file({"number": torch.tensor(number)}, folder / name), Path("tuned"))
 
-    for number in range(5):
+    for number in range(rounds):
         export("model.safetensors", number)
         export("adapter_model.safetensors", number)
-    kept = [int(load_file(file)["number"]) for file in Path("tuned").glob("previous-*/model.safetensors")]
-    assert sorted(kept) == [0, 4]
+    return sorted(int(load_file(file)["number"]) for file in Path("tuned").glob("previous-*/model.safetensors"))
+
+
+def test_alternating_exports_keep_the_first_and_the_newest_of_what_they_set_aside(capfd):
+    assert export_alternately(5) == [0, 4]
     assert len(list(Path("tuned").glob("previous-*"))) == 4
+    assert "tuned/previous-3 is deleted when an export sets aside the same files again" in "".join(capfd.readouterr())
+
+
+def test_an_export_deletes_no_directory_whose_deletion_it_has_not_announced():
+    for number in (1, 2, 3):
+        Path(f"tuned/previous-{number}").mkdir(parents=True)
+        save_file({"number": torch.tensor(-number)}, f"tuned/previous-{number}/model.safetensors")
+    assert export_alternately(3) == [-3, -2, -1, 2]
 
 
 def test_a_save_reads_no_kept_manifest_again(monkeypatch):
