@@ -12,11 +12,11 @@ POLL_S = 2
 
 
 def is_listed(path: str | Path) -> bool:
-    """Return whether the listings of a path's ancestors lead to it. This never looks up a name that is missing."""
+    """Return whether the listings of a path's ancestors lead to it. This looks up no name that they lack."""
     path = Path(os.path.abspath(path))
     for part in reversed((path, *path.parents[:-1])):
         try:
-            if part.name not in os.listdir(part.parent) and not _mounts_on_demand(part.parent):
+            if not _parent_lists(part) and not _mounts_on_demand(part.parent):
                 return False
         except PermissionError:
             continue
@@ -25,6 +25,14 @@ def is_listed(path: str | Path) -> bool:
         except OSError:
             return False
     return True
+
+
+def _parent_lists(path: Path) -> bool:
+    names = os.listdir(path.parent)
+    if path.name in names:
+        return True
+    # SMB shares and Windows drives ignore the letter case.
+    return path.name.casefold() in map(str.casefold, names) and os.path.lexists(path)
 
 
 def _mounts_on_demand(directory: Path) -> bool:
