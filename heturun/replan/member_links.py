@@ -44,7 +44,8 @@ class MemberLinks:
             if relay is None:
                 link = self._measured.get(frozenset((one.id, other.id)), _Link())
             else:
-                link = _in_series(self._to_relay(one, relay), self._to_relay(other, relay))
+                first, second = self._to_relay(one, relay), self._to_relay(other, relay)
+                link = _Link(first.latency_s + second.latency_s, min(first.bytes_per_s, second.bytes_per_s))
             if link.bytes_per_s < SLOW_BYTES_PER_S:
                 seconds = (link.latency_s, link.latency_s + _SIZES[-1] / link.bytes_per_s)
                 slow_links.append(LinkCost(one.name, other.name, _SIZES, seconds))
@@ -83,10 +84,6 @@ def _rounds(hosts: Sequence[Member], relay: Member | None) -> list[list[tuple[Me
         return [[(relay, host)] for host in hosts]
     by_id = {host.id: host for host in hosts}
     return [[(by_id[one], by_id[other]) for one, other in pairs] for pairs in rounds(list(by_id))]
-
-
-def _in_series(first: _Link, second: _Link) -> _Link:
-    return _Link(first.latency_s + second.latency_s, min(first.bytes_per_s, second.bytes_per_s))
 
 
 def _slowest(links: Sequence[_Link]) -> _Link:

@@ -252,7 +252,7 @@ def _load(
         frozen = {name: tensor for name, tensor in wanted.items() if name in left_out and name not in in_files}
         restore_frozen(checkpoint, left_out, frozen, live or {})
         wanted = {name: tensor for name, tensor in wanted.items() if name not in frozen}
-    needed_files = {info.relative_path for info in _infos(stored, wanted)}
+    needed_files = {info.relative_path for index, info in stored.storage_data.items() if index.fqn in wanted}
     unverified = needed_files - verified
     if unverified:
         _check_files(checkpoint, unverified)
@@ -698,10 +698,6 @@ def _fetch_if_snapshot(checkpoint: Path, names: set[str]) -> set[str]:
     except OSError as error:
         raise UserError(f"the snapshot {checkpoint} cannot be fetched: {first_line(error)}") from None
     return names
-
-
-def _infos(tensors: Metadata, wanted: Mapping[str, Tensor]) -> Iterator[Any]:
-    return (info for index, info in tensors.storage_data.items() if index.fqn in wanted)
 
 
 def _remedy(checkpoint: Path) -> str:

@@ -222,7 +222,8 @@ class StageVector:
             delta = delta.nan_to_num(0.0, inf, -inf)
         flats = self._flats()
         tensors: list[tuple[str | None, Tensor]] = [(None, tensor) for tensor in (*flats.values(), *self._stashed())]
-        tensors += [*self._state(), *self._keyed_statistics()]
+        tensors += self._state()
+        tensors += [(home.attribute, buffer) for home in self._statistics for buffer in floating_buffers([home])]
         for number, inside, of_span in _overlaps([tensor.numel() for _, tensor in tensors], span):
             key, live = tensors[number]
             values = delta[of_span]
@@ -379,9 +380,6 @@ class StageVector:
             for slot_momenta, leaf in zip(by_slot, leaves, strict=True)
         )
         return [pair for pairs in filled for pair in pairs]
-
-    def _keyed_statistics(self) -> list[tuple[str, Tensor]]:
-        return [(home.attribute, buffer) for home in self._statistics for buffer in floating_buffers([home])]
 
     def _extras(self) -> list[Tensor]:
         state = [tensor for _, tensor in self._state()]
