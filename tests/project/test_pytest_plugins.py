@@ -121,6 +121,11 @@ def run_pytest(directory, tests, *arguments, setup=""):
     return subprocess.run(command, cwd=directory, env=env | variables, capture_output=True, text=True, timeout=250)
 
 
+ON_A_FAST_MACHINE = (
+    "from tests.helpers.plugins import budgets; budgets.time_reference_load = lambda: budgets.REFERENCE_LOAD_S / 3"
+)
+
+
 def reported(outcome, done):
     return sorted(re.findall(rf"(?m)^{outcome} test_example.py::(\S+)", done.stdout))
 
@@ -138,12 +143,12 @@ def test_tool(): subprocess.run(['true'])
 @pytest.mark.integration
 def test_marked(): subprocess.run([sys.executable, '-c', 'import torch'])
 """
-    done = run_pytest(tmp_path, tests, "--record-costs", "costs.tsv")
+    done = run_pytest(tmp_path, tests, "--record-costs", "costs.tsv", setup=ON_A_FAST_MACHINE)
     assert reported("ERROR", done) == ["test_script", "test_worker"]
     assert "needs @pytest.mark.integration" in done.stdout
     assert "CPU seconds, 2 launches, 1 fresh imports of torch" in done.stdout
     assert re.search(r"the dearest tests\n +[\d.]+ +[\d.]+ +1 +1  test_example.py::test_marked", done.stdout)
-    assert read_recorded_costs(tmp_path / "costs.tsv")["test_example.py::test_marked"] >= 1
+    assert read_recorded_costs(tmp_path / "costs.tsv")["test_example.py::test_marked"] >= 3
     assert "4 passed, 2 errors" in done.stdout.splitlines()[-1]
 
 
@@ -262,8 +267,8 @@ def test_interrupted(case):
     prefix = "test_example.py::test_"
     (tmp_path / "costs.tsv").write_text("".join(f"9\t{prefix}{name}\n" for name in ("whole", "deleted", *kept)))
     selected = [prefix + name for name in ("whole", "selected[a]", *kept[1:])]
-    run_pytest(tmp_path, tests, "--tiers=quick,long", "--record-costs=costs.tsv", *selected)
-    expected = {prefix + name: 9 for name in kept} | {f"{prefix}whole": 0.2, f"{prefix}whole long": 0.2}
+    run_pytest(tmp_path, tests, "--tiers=quick,long", "--record-costs=costs.tsv", *selected, setup=ON_A_FAST_MACHINE)
+    expected = {prefix + name: 9 for name in kept} | {f"{prefix}whole": 0.6, f"{prefix}whole long": 0.6}
     assert read_recorded_costs(tmp_path / "costs.tsv") == pytest.approx(expected, abs=1)
 
 

@@ -55,10 +55,10 @@ class Budgets:
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         if not self._loads_s:
             return
-        speed = REFERENCE_LOAD_S / statistics.median(self._loads_s)
+        self._costs.speed = REFERENCE_LOAD_S / statistics.median(self._loads_s)
         cpu_s = self._costs.cpu_seconds_by_test()
         for test, tier in self._tiers.items():
-            self._used_s[tier] += speed * cpu_s[test]
+            self._used_s[tier] += self._costs.speed * cpu_s[test]
         if self._exceeded() and session.exitstatus == pytest.ExitCode.OK:
             session.exitstatus = pytest.ExitCode.TESTS_FAILED
 

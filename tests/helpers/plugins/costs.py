@@ -61,7 +61,7 @@ def function_id(node_id: str) -> str:
 
 
 def read_recorded_costs(path: Path) -> dict[str, float]:
-    """Return the CPU seconds of each test function in a file that `--record-costs` has written."""
+    """Return the reference seconds of each test function in a file that `--record-costs` has written."""
     rows = [line.split("\t") for line in path.read_text().splitlines() if not line.startswith("#")]
     return {function: float(seconds) for seconds, function in rows}
 
@@ -79,6 +79,7 @@ class Costs:
         self._reported_cpu_s: dict[str, float] = defaultdict(float)
         self.wall_s: dict[str, float] = defaultdict(float)
         self.launches: Counter[str] = Counter()
+        self.speed = 1.0  # reference seconds per CPU second of this run; `Budgets` measures it
         self._events = events
         self._outcomes: dict[str, str] = {}  # of the tests that have failed or skipped
         self._finished: dict[str, list[str]] = defaultdict(list)  # the tests of each row; see `tiers._cost_row`
@@ -147,8 +148,8 @@ class Costs:
         for row, tests in self._finished.items():
             outcomes = {self._outcomes.get(test, "passed") for test in tests}
             if len(tests) == self._num_cases[row] and outcomes - {"skipped"} == {"passed"}:
-                rows[row] = sum(cpu_s[test] for test in tests)
-        lines = ["# CPU seconds of a test function; its long cases have a row of their own. Written by `make costs`."]
+                rows[row] = self.speed * sum(cpu_s[test] for test in tests)
+        lines = ["# Reference seconds of a test function; long cases have a row of their own. Written by `make costs`."]
         for row, seconds in sorted(rows.items()):
             if seconds >= MIN_RECORDED_S and _is_defined(row):
                 lines.append(f"{seconds:.1f}\t{row}")

@@ -73,7 +73,7 @@ def simulated_speeds(path, profile, flags):
     return speeds[balanced], speeds
 
 
-@thorough(except_cases=["overlapped-10", "allreduce-100"])
+@thorough(except_cases=["allreduce-100"])
 @search(except_cases=["overlapped-*", "allreduce-*", "1f1b-10", "hetpipe-10"])
 @pytest.mark.parametrize(("job", "gbit"), [*product(JOBS, [10, 100]), ("allreduce", 7)])
 def test_no_cut_is_more_than_5_percent_faster_than_the_balanced_one(tmp_path, job, gbit):
