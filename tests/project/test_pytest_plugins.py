@@ -175,6 +175,25 @@ def test_every_test_is_in_one_tier(tmp_path, tier, expected):
     assert reported("PASSED", run_pytest(tmp_path, TIERED, "--tiers", tier, setup=WITH_COSTS)) == expected
 
 
+def test_the_tests_of_a_file_and_a_group_run_together_so_that_they_share_its_fixtures(tmp_path):
+    tests = """
+pytestmark = [pytest.mark.integration, pytest.mark.xdist_group('gpu')]
+def test_cheap(): pass
+def test_dear(): pass
+"""
+    (tmp_path / "test_other.py").write_text(f"import pytest\n{tests}")
+    costs = {
+        "example.py::test_cheap": 1,
+        "example.py::test_dear": 8,
+        "other.py::test_cheap": 2,
+        "other.py::test_dear": 9,
+    }
+    recorded = {f"test_{name}": seconds for name, seconds in costs.items()}
+    setup = f"from tests.helpers.plugins import tiers; tiers._recorded_costs = lambda: {recorded}"
+    done = run_pytest(tmp_path, tests, setup=setup)
+    assert re.findall(r"(?m)^PASSED test_(\w+).py", done.stdout) == ["other", "other", "example", "example"]
+
+
 def test_a_mark_that_names_no_case_is_an_error(tmp_path):
     assert "test_job has no case 'd'" in run_pytest(tmp_path, TIERED.replace("['a*'])", "['d'])")).stdout
 
@@ -323,6 +342,7 @@ def test_without_the_hook(): start(PYTHONPATH='')
     assert "HF_HOME=elsewhere" in done.stdout
 
 
+@thorough
 def test_scenarios_share_a_launch_and_go_on_after_one_has_failed(tmp_path):
     tests = """
 import time

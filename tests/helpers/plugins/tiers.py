@@ -16,6 +16,7 @@
 import argparse
 import functools
 import math
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -33,7 +34,7 @@ FRONTEND_WORDS = (
     *("manual", "readme", "example", "installed", "cluster_commands", "pretraining", "training_check"),
     *("compat/", "project/", "datasets/", "models/"),
 )
-CHEAP_S = 0.5  # CPU seconds of the cases of a test function in the first two tiers
+CHEAP_S = 0.5  # reference seconds of the cases of a test function in the first two tiers
 RECORDED_COSTS = Path(__file__).resolve().parents[2] / "costs.tsv"
 CASE_KEYWORDS = {"quick": "cases", "thorough": "except_cases", "search": "except_cases"}
 LATE_TIERS = {"search": "search", "thorough": "long"}  # by marker
@@ -90,6 +91,16 @@ def _urgency(test: pytest.Item) -> float:
     if not test.get_closest_marker("integration"):
         return 0.0
     return _recorded_costs().get(_cost_row(test), math.inf)
+
+
+def _in_running_order(tests: Sequence[pytest.Item]) -> list[pytest.Item]:
+    """Sort by urgency, but keep a file's tests of one xdist group together, or its fixtures would launch again."""
+    blocks: dict[object, list[pytest.Item]] = defaultdict(list)
+    for test in tests:
+        group = test.get_closest_marker("xdist_group")
+        blocks[(test.path, group.args) if group else test].append(test)
+    ordered = sorted(blocks.values(), key=lambda block: max(map(_urgency, block)), reverse=True)
+    return [test for block in ordered for test in block]
 
 
 class PassedTests:
@@ -164,8 +175,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             selected.append(test)
         else:
             deselected.append(test)
-    selected.sort(key=_urgency, reverse=True)
-    items[:] = selected
+    items[:] = _in_running_order(selected)
     config.hook.pytest_deselected(items=deselected)
 
 
