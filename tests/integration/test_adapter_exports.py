@@ -33,6 +33,7 @@ def trained(tmp_path_factory):
     return folder
 
 
+@thorough
 @pytest.mark.xdist_group("merging")
 @pytest.mark.parametrize("name", ["init", "nf4-init", "nf4", "loop", "trainer"])
 def test_a_merged_model_computes_what_its_base_and_adapter_do(trained, name, monkeypatch):

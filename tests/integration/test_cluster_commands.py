@@ -14,7 +14,7 @@ import transformers
 from safetensors import safe_open
 from safetensors.torch import load_file
 
-from tests.conftest import ROOT, large_model, search, shared_data
+from tests.conftest import ROOT, large_model, search, shared_data, thorough
 from tests.helpers.heturun_jobs import HETURUN, RunningJob, clean_environment, end
 from tests.helpers.imagenet_forms import Photo, into_hub_cache, opened, parquet
 from tests.project.test_docs import code_lines
@@ -92,6 +92,7 @@ def test_the_readme_trains_resnet_50_on_photographs_of_224_pixels(tmp_path):
     assert_exported(tmp_path, reference)
 
 
+@thorough
 @pytest.mark.forkable(transformers=True)
 def test_the_readme_trains_bert_base_on_wikipedia(tmp_path):
     text = tmp_path / "wiki.txt"

@@ -83,6 +83,7 @@ def test_pipedream_in_float16_clips_and_skips_an_overflow_on_all_hosts(recipe):
         assert_follows(result, job, lambda: algorithms.Int8BetweenHosts("ab"), updates)
 
 
+@thorough(except_cases=["int8-2x2"])
 @scenario("2x2")
 @pytest.mark.parametrize("placement", ["2x2", "1+3"])
 @pytest.mark.parametrize("codec", ["int8", "bf16"])
@@ -198,7 +199,7 @@ def test_trainer_sends_int8():
         assert_int8_was_sent(load_file("trained/model.safetensors"), "ab")
 
 
-@thorough(except_cases=["001"])
+@thorough
 @pytest.mark.forkable
 @pytest.mark.parametrize("hosts", ["001", "012"])
 def test_real_hosts_equal_a_plain_loop_and_log_what_their_interfaces_send(tmp_path, hosts):

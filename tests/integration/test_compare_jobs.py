@@ -141,6 +141,7 @@ heturun.fit(
 """
 
 
+@thorough
 def test_a_trial_saves_on_sigterm_and_the_same_command_trains_only_the_rest(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(COUNTING_FIT)
     (tmp_path / "slow").touch()

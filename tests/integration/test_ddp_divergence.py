@@ -333,7 +333,7 @@ def outcome_of(habit, wrap):
 
 
 @scenario("2x2")
-@thorough(except_cases=["automatic"])
+@thorough
 @pytest.mark.parametrize("how", ["automatic", "by hand"])
 def test_no_healthy_habit_gets_a_warning(how):
     group, wrap = hooks(how)

@@ -240,6 +240,7 @@ VERDICTS = {
 }
 
 
+@thorough(except_cases=["warm-up", "other rate"])
 @scenario("2x2")
 @pytest.mark.parametrize("habit", VERDICTS)
 def test_the_job_says_once_what_int8_has_sent_and_whether_the_weights_are_equal(habit):

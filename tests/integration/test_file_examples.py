@@ -12,7 +12,7 @@ import torch
 import transformers as hf
 from tokenizers import Tokenizer, models, pre_tokenizers, trainers
 
-from tests.conftest import ROOT, large_model, search
+from tests.conftest import ROOT, large_model, search, thorough
 from tests.helpers.heturun_jobs import heturun
 from tests.integration.test_api_examples import download
 
@@ -90,6 +90,7 @@ def test_chats_become_an_adapter_that_loads_without_heturun(tmp_path):
     assert logged_loss < loss_on_held_out_chats(base, chat.tokenizer) - 0.05
 
 
+@thorough
 def test_a_csv_becomes_a_classifier_that_loads_without_heturun():
     save_tiny(hf.BertForSequenceClassification, num_labels=5, initializer_range=0.1)
     output = run_command("finetune_classifier", "--pretrained tiny --learning-rate 0.003 --epochs 12")

@@ -210,6 +210,7 @@ class OwnColumn:
         return ((torch.full((6,), index / self.divisor), torch.tensor(index % 3))[self.column],)
 
 
+@thorough(except_cases=["make_task-*"])
 @scenario("2x2")
 @pytest.mark.parametrize(
     ("made_in", "model"), [("load_data", "classifier"), ("make_task", "classifier"), ("load_data", "OwnForward")]

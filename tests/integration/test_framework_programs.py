@@ -62,7 +62,7 @@ def finished(tmp_path_factory):
     return run
 
 
-@thorough(except_cases=["stages-*"])
+@thorough
 @pytest.mark.parametrize(("job", "scenario"), [(job, name) for job, (_, names) in JOBS.items() for name in names])
 def test_a_program_with_a_frameworks_habits_has_the_stock_results(finished, tmp_path, monkeypatch, job, scenario):
     if job == "trl":
@@ -75,6 +75,7 @@ def test_a_program_with_a_frameworks_habits_has_the_stock_results(finished, tmp_
         assert_close(torch.load(folder / f"{scenario}-{rank}.pt"), expected, atol=1e-5, rtol=1e-5)
 
 
+@thorough
 def test_only_a_loss_that_calls_the_model_twice_or_counts_in_the_state_gets_a_warning(finished):
     _, done = finished("stages")
     assert done.returncode == 0, done.stderr[-3000:]

@@ -55,6 +55,7 @@ def train_as_a_plain_loop(directory, **variables):
     return done.stdout + done.stderr
 
 
+@thorough
 def test_equal_frozen_weights_are_not_sent(tmp_path):
     train_as_a_plain_loop(tmp_path, DIFFERS="layers.0.weight")
     pulled = json.loads((tmp_path / "pulled.json").read_text())

@@ -76,7 +76,7 @@ ELASTIC = {
 
 
 @scenario("2x2")
-@thorough(except_cases=["pipedream", "local-sgd", "predicted"])
+@thorough(except_cases=["pipedream"])
 @pytest.mark.parametrize("name", ELASTIC)
 def test_elastic_pipelines_stop_within_their_second_update_and_apply_each_sample_once(name):
     forward = Stage.forward

@@ -184,6 +184,7 @@ def test_presets_work_in_an_empty_directory(installed: Installation, tmp_path: P
     assert Path(installed.run(f'python3 -c "{code}"', tmp_path).strip()).is_relative_to(installed.site_packages)
 
 
+@thorough
 def test_the_command_that_init_suggests_trains(installed: Installation, project: Path) -> None:
     assert_project_files_in(project)
     output = installed.run(f"{FIRST_RUN} {SMALL} --max-steps 3 --validate-every 0", project)

@@ -15,7 +15,6 @@ pytest.importorskip("bitsandbytes")
 from tests.helpers.scripts import mapped_script
 
 pytestmark = [pytest.mark.forkable(transformers=True), pytest.mark.xdist_group("mapped_weights")]
-QUICK = ["after_refusal", "merged", "aliased", "resumed_adapter", "dora_on_nf4"]
 TOLERANCES = {
     "resumed": 2e-4,  # the norm of millions of gradients depends on the order of the sum
     "resumed_from_stock": 2e-4,
@@ -24,7 +23,7 @@ TOLERANCES = {
 
 
 @pytest.fixture(scope="module")
-def job(tmp_path_factory, pytestconfig):
+def job(tmp_path_factory):
     directory = tmp_path_factory.mktemp("job")
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(directory)
@@ -33,14 +32,13 @@ def job(tmp_path_factory, pytestconfig):
     store = directory / "mapped"
     store.mkdir()
     (store / "of-a-killed-job.heturun-weight").touch()
-    scenarios = mapped_script.SCENARIOS if "long" in pytestconfig.getoption("tiers") else QUICK
-    program = (sys.executable, mapped_script.__file__, *scenarios)
+    program = (sys.executable, mapped_script.__file__, *mapped_script.SCENARIOS)
     layout = ("--placement", "2x1")
     done = heturun("-w", "2", "--trainer", *program, *layout, cwd=directory, HETURUN_MAPPED_DIR=str(store))
     return SimpleNamespace(directory=directory, store=store, status=done.returncode, errors=done.stderr[-8000:])
 
 
-@thorough(except_cases=QUICK)
+@thorough
 @pytest.mark.parametrize("name", mapped_script.SCENARIOS)
 def test_a_program_gives_the_stock_values_without_a_private_model(job, name, tmp_path, monkeypatch):
     paths = sorted(job.directory.glob(f"{name}-*.pt"))
@@ -54,6 +52,7 @@ def test_a_program_gives_the_stock_values_without_a_private_model(job, name, tmp
         torch.testing.assert_close(result["values"], stock["values"], atol=1e-5, rtol=TOLERANCES.get(name, 1e-5))
 
 
+@thorough
 def test_a_job_leaves_neither_its_own_files_nor_those_of_a_killed_one(job):
     assert job.status == 0, job.errors
     assert list(job.store.iterdir()) == []

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import pytest
 
+from tests.conftest import thorough
 from tests.helpers.heturun_jobs import ROOT, clean_environment
 from tests.random_jobs.drawing import draw
 
@@ -80,6 +81,7 @@ def search(tmp_path_factory):
     return Search(out, process.returncode, output)
 
 
+@thorough
 @pytest.mark.parametrize(("seed", "features"), CHOSEN.values(), ids=CHOSEN)
 def test_a_random_job_equals_its_reference(search, seed, features):
     assert features.items() <= vars(draw(seed)).items(), (
@@ -89,6 +91,7 @@ def test_a_random_job_equals_its_reference(search, seed, features):
     assert outcome["verdict"] == "equal", f"{outcome}\nlogs: {search.out}"
 
 
+@thorough
 @pytest.mark.parametrize("api", PLANTED)
 def test_a_planted_difference_fails_the_search(search, api):
     seed, wrong_values = PLANTED[api]

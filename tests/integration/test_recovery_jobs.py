@@ -20,6 +20,7 @@ from tests.helpers.local_hosts import local_hosts
 from tests.integration.test_elastic_launcher import needs_mpi
 
 
+@thorough
 @pytest.mark.forkable
 def test_a_job_resumes_without_pipelines_and_keeps_out_an_edited_script(tmp_path: Path) -> None:
     script = ["train.py", "--epochs", "8", "--workers", "0", "--checkpoint-every", "3s"]

@@ -72,13 +72,14 @@ def test_two_pipelines_average_as_recorded(sync):
     assert_averages_as_recorded(Job(), AVERAGING[sync])
 
 
+@thorough(except_cases=["--preduce --max-group 3"])
 @scenario("2x2")
 @pytest.mark.parametrize("flags", ["--preduce --no-overlap-sync --max-group 3", "--preduce --max-group 3", "--adpsgd"])
 def test_four_replicas_average_in_changing_groups(flags):
     assert_averages_as_recorded(Job(stages=1, batches=128), flags)
 
 
-@thorough(except_cases=["preduce-sgd", "overlapped_preduce-adamw", "adpsgd-sgd", "local_sgd-adamw"])
+@thorough(except_cases=["preduce-sgd", "overlapped_preduce-adamw"])
 @scenario("2x2")
 @pytest.mark.parametrize("recipe", RECIPES)
 @pytest.mark.parametrize("sync", AVERAGING)
@@ -95,12 +96,14 @@ def predicting(optimizer):
     return replace(job, in_flight=(3, 1), predict_weights=True)
 
 
+@thorough(except_cases=["sgd"])
 @scenario("2x2")
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw", "lamb"])
 def test_the_presets_schedule_predicts_weights_between_background_rounds(optimizer):
     assert_averages_as_recorded(predicting(optimizer), AVERAGING["overlapped_preduce"])
 
 
+@thorough(except_cases=["adamw"])
 @scenario("2x2")
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw", "lamb"])
 def test_under_all_reduce_a_trial_step_takes_its_own_pipelines_gradients(optimizer):
@@ -144,6 +147,7 @@ def test_a_predicting_job_resumes_as_if_it_had_not_stopped():
         assert largest_difference(resumed.weights, whole.weights) == 0
 
 
+@thorough(except_cases=["overlapped_preduce"])
 @scenario("2x2")
 @pytest.mark.parametrize("sync", ["preduce", "overlapped_preduce", "adpsgd"])
 def test_the_extrapolated_steps_lack_what_a_round_has_added(sync):
@@ -158,6 +162,7 @@ def test_the_presets_schedule_on_four_stages():
         assert_follows(result, job, algorithms.AllReduce, [[range(first, first + 8) for first in range(0, 96, 8)]])
 
 
+@thorough(except_cases=["sgd-int8"])
 @scenario("2x2")
 @pytest.mark.parametrize(("recipe", "compressor"), [("sgd", "sign"), ("adamw", "sign"), ("sgd", "int8")])
 def test_residuals_see_neither_an_overflow_nor_the_loss_scale(recipe, compressor):
@@ -278,6 +283,7 @@ class HetPipeInRecordedOrder(algorithms.HetPipe):
         yield from super().finish(worker)
 
 
+@thorough(except_cases=["1"])
 @scenario("2x2")
 @pytest.mark.parametrize("accumulate", [1, 8])
 def test_hetpipe_predicts_weights_and_looks_ahead_as_the_plain_loop_does(accumulate):
@@ -307,6 +313,7 @@ def test_hetpipe_predicts_weights_and_looks_ahead_as_the_plain_loop_does(accumul
         assert_follows(result, job, lambda: HetPipeInRecordedOrder(job))
 
 
+@thorough(except_cases=["local_sgd-*"])
 @scenario("2x2")
 @pytest.mark.parametrize(("sync", "scales"), [("local_sgd", [2**16, 2**15]), ("ef_sgd", [2**15, 2**15])])
 def test_every_replica_resumes_with_its_own_loss_scale(sync, scales):
@@ -322,6 +329,7 @@ def test_every_replica_resumes_with_its_own_loss_scale(sync, scales):
         assert [values["states"]["loss scale"]["scale"] for values in saved] == scales
 
 
+@thorough(except_cases=["preduce"])
 @scenario("2x2")
 @pytest.mark.parametrize("sync", ["preduce", "ef_sgd"])
 def test_the_stages_of_a_pipeline_that_rejoins_agree_on_one_loss_scale(sync):

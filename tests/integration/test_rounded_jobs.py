@@ -23,6 +23,7 @@ from tests.integration.test_replayed_jobs import AVERAGING
 SYNCS = {**AVERAGING, "matched_adpsgd": "--adpsgd --adpsgd-matching sync"}
 
 
+@thorough(except_cases=["overlapped_preduce", "adpsgd"])
 @scenario("2x2")
 @pytest.mark.parametrize("sync", SYNCS)
 def test_int8_between_two_hosts_averages_as_the_example_does(sync):
@@ -50,6 +51,7 @@ def test_on_one_host_nothing_is_rounded_and_start_up_says_so():
         assert any("--compressor int8: nothing is compressed" in line for line in lines)
 
 
+@thorough(except_cases=["--preduce --overlap-sync"])
 @scenario("2x2")
 @pytest.mark.parametrize("flags", ["--adpsgd", "--adpsgd --adpsgd-matching sync", "--preduce --overlap-sync"])
 def test_unequal_pipelines_with_tied_weights_round_each_section_and_end_equal(flags):
@@ -60,7 +62,7 @@ def test_unequal_pipelines_with_tied_weights_round_each_section_and_end_equal(fl
         unequal_script.check("trained", 4, None)
 
 
-@thorough(except_cases=["--preduce --overlap-sync --compressor int8-2"])
+@thorough
 @scenario("2x2")
 @pytest.mark.parametrize(
     ("flags", "hosts"),

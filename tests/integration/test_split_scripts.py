@@ -51,6 +51,7 @@ torch.save(encoder.state_dict(), "result.pt")
 """
 
 
+@thorough
 def test_a_second_larger_model_is_split_too(tmp_path):
     output = output_of_equal_run(tmp_path, {"train.py": TWO_MODELS})
     assert output.count("Sequential is split before") == 2

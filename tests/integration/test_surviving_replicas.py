@@ -15,7 +15,7 @@ TIMEOUT_S = 120.0
 SCRIPT = str(ROOT / "tests/helpers/scripts/logged_updates.py")
 
 
-@thorough(except_cases=["powersgd-*"])
+@thorough
 @pytest.mark.forkable
 @pytest.mark.parametrize(("sync", "stages", "pipelines"), [("powersgd", 1, 3), ("ef_sgd", 2, 2)])
 def test_weights_optimiser_state_and_rate_are_equal_again_after_a_stall(tmp_path, sync, stages, pipelines):

@@ -120,7 +120,7 @@ class OpenedLazily(Rows):
 
 
 @scenario("2x2")
-@thorough(except_cases=["file-*"])
+@thorough
 @pytest.mark.parametrize(("kind", "layout"), [("file", "2x2"), ("zip", "1x4"), ("lmdb", "1+3")])
 def test_only_loader_processes_read_samples(kind, layout):
     data = OpenedLazily(kind)
@@ -153,6 +153,7 @@ class Collecting(Rows):
         return row(index)
 
 
+@thorough
 @scenario("2x2")
 def test_after_a_job_a_loader_process_leaves_its_parents_garbage_alone():
     """That holds the job's process groups, whose destructors may crash a fork."""

@@ -67,7 +67,7 @@ def plainly_evaluated(data):
     return loss, 33, labels.numpy(), torch.cat([output["logits"][:, 0] for output in outputs]).numpy()
 
 
-@thorough(except_cases=["25"])
+@thorough
 @pytest.mark.filterwarnings("ignore:Length of IterableDataset")
 @pytest.mark.parametrize("length", LENGTHS)
 def test_one_process_evaluates_a_stream_with_a_length_as_the_stock_class_does(tmp_path, monkeypatch, length):

@@ -71,6 +71,7 @@ def test_a_pipeline_reads_its_own_rows_and_logs_those_of_all(layout, workers):
     assert min(further.values()) == 0 and further.total() == COMPARED_SAMPLES
 
 
+@thorough(except_cases=["1"])
 @scenario("2x2")
 @pytest.mark.parametrize("logging_steps", [1, 100])
 def test_an_update_needs_two_agreements(logging_steps):

@@ -34,9 +34,9 @@ FEATURES = {
         "--log-style",  # a preset logs in the style "steps"
     ],
     "test_two_stages_follow_the_recipe": ["--model --image-size --batch-size --epochs --lr-schedule"],
-    "test_the_readme_trains_bert_base_on_wikipedia": ["train_bert.py"],
     "test_readme_command_of_another_system_runs[sdpipe/resnet50-preduce]": ["SDPipe"],
     "test_the_readmes_bert_command_trains_validates_and_saves_by_steps": [
+        "train_bert.py",
         "--checkpoint --resume",
     ],
     "test_readme_command_of_another_system_runs[chocosgd/": ["ChocoSGD"],

@@ -28,7 +28,7 @@ from pipeline.errors import UserError
 from pipeline.report.recording import read_recordings, write_recording
 from pipeline.report.summary import write_reports
 from pipeline.train.saving.stateful import States
-from tests.conftest import ROOT
+from tests.conftest import ROOT, thorough
 from tests.helpers import heturun_jobs
 from tests.helpers.threaded_jobs import train_in_threads
 from tests.releases import user_script
@@ -162,6 +162,7 @@ def test_the_results_of_a_comparison_are_read_and_written_again_whole(tmp_path):
     assert stored.items() <= written.items()
 
 
+@thorough(except_cases=["7ddd3acf-*", "e078bc71-*"])
 @pytest.mark.parametrize(
     ("release", "seconds"),
     [

@@ -121,7 +121,7 @@ def test_a_journal_is_read_whole_and_continued(job, tmp_path):
 
 
 @pytest.mark.integration  # not forkable: a fork server holds today's code
-@thorough(except_cases=["stopped_zb_h1", "stopped_default"])
+@thorough(except_cases=["stopped_default"])
 @each_repeatable_job
 def test_the_same_command_reaches_the_weights_that_its_release_reached(job, tmp_path):
     output = resume(job, tmp_path)

@@ -25,6 +25,7 @@ from pipeline.errors import UserError
 from pipeline.models.criterion import Classification
 from pipeline.models.profile_file import read_profile_file, save_profile
 from pipeline.train.run import train as run_task
+from tests.conftest import thorough
 from tests.helpers.scripts.tiny_task import tiny_settings, tiny_task
 from tests.helpers.threaded_jobs import train_in_threads
 
@@ -155,6 +156,7 @@ def jobs(tmp_path_factory):
     return folder
 
 
+@thorough
 def test_finished_jobs_are_compared_without_training(jobs, monkeypatch, capsys):
     monkeypatch.chdir(jobs)
     assert compare.main(["exact", "--target", "loss=9", "local", "--out", "report"]) == 0

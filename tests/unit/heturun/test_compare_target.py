@@ -20,6 +20,7 @@ from heturun.compare.variants import Variant
 from heturun.compare.verdicts import conclusions
 from pipeline.core.target import Target
 from pipeline.errors import UserError
+from tests.conftest import thorough
 
 # By --kind: the seconds of a step, and each seed's accuracy after 10, 20 and 30 steps of 8 samples.
 RUNS = {
@@ -318,6 +319,7 @@ def test_equal_runs_are_rarely_called_slower():
     assert mean("slower" in sentence for sentence in sentences) <= 0.05
 
 
+@thorough(except_cases=["2-*"])
 @pytest.mark.parametrize("target", [None, Target.parse("acc=90%")], ids=["speed", "target"])
 @pytest.mark.parametrize("runs", [2, 5])
 def test_equal_runs_rarely_get_a_winner_and_a_real_lead_is_found(runs, target):

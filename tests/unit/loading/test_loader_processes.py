@@ -484,6 +484,7 @@ class WholeOrSingle(WholeBatches):
         return sample_of(index)
 
 
+@thorough(except_cases=["Whole*"])
 @pytest.mark.parametrize("workers", [0, 1])
 @pytest.mark.parametrize(("kind", "collate"), [(OnlyGetitems, None), (WholeBatches, tuple), (WholeOrSingle, tuple)])
 def test_getitems_may_stand_alone_and_return_a_whole_batch(kind, collate, workers):

@@ -73,7 +73,7 @@ def simulated_speeds(path, profile, flags):
     return speeds[balanced], speeds
 
 
-@thorough(except_cases=["allreduce-100"])
+@thorough
 @search(except_cases=["overlapped-*", "allreduce-*", "1f1b-10", "hetpipe-10"])
 @pytest.mark.parametrize(("job", "gbit"), [*product(JOBS, [10, 100]), ("allreduce", 7)])
 def test_no_cut_is_more_than_5_percent_faster_than_the_balanced_one(tmp_path, job, gbit):
@@ -84,6 +84,7 @@ def test_no_cut_is_more_than_5_percent_faster_than_the_balanced_one(tmp_path, jo
     assert balanced_speed >= least_share * max(speeds.values()), max(speeds, key=speeds.get)
 
 
+@thorough
 def test_extra_batches_in_flight_hide_the_transfers_and_rounds_are_reported(tmp_path):
     profile = on_two_hosts(resnet50(), gbit=10)
     save_profile(tmp_path / "gpu.json", profile)

@@ -104,7 +104,7 @@ def test_start_up_finds_a_partition_that_is_no_faster_than_its_busiest_worker(sc
             assert "b15" in costs.table(counts), options
 
 
-@thorough(except_cases=["interleaved-3", "zb-v-3", "pipedream-3"])
+@thorough(except_cases=["pipedream-3"])
 @pytest.mark.parametrize(("schedule", "workers"), LAYOUTS)
 def test_replan_finds_a_layout_that_is_no_slower_than_the_running_one(schedule, workers):
     placement = across_hosts(workers, 1)

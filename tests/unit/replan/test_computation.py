@@ -101,6 +101,7 @@ def test_another_loss_is_refused(identity, script, change):
     assert "the loss differs" in problem(job, identity(script, llama(), partial(cross_entropy, **change)))
 
 
+@thorough(except_cases=["dtype0-*"])
 @pytest.mark.parametrize("script", [fit, trainer])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_other_random_weights_dropout_and_another_attention_kernel_are_admitted(identity, script, dtype):

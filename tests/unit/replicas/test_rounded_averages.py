@@ -160,7 +160,7 @@ def test_only_what_leaves_a_host_counts_as_between_hosts(hosts, vectors):
         assert sum(p2p.sent.between_hosts for p2p in members.p2ps) == pytest.approx(vectors * 4 * SIZE, rel=0.02)
 
 
-@thorough(except_cases=["aab-int8"])
+@thorough
 @pytest.mark.parametrize("codec", STEPS)
 @pytest.mark.parametrize("hosts", ["aab", "abbc"])
 def test_a_thousand_rounds_do_not_move_the_mean(hosts, codec):
