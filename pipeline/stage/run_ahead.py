@@ -61,7 +61,7 @@ class RunAheadLimit(Observer):
             self._unfinished.append(self._record_event())
 
     def _wait_until_at_most(self, count: int) -> None:
+        while self._unfinished and self._unfinished[0].query():
+            self._unfinished.popleft()
         while len(self._unfinished) > count:
-            event = self._unfinished.popleft()
-            if not event.query():
-                self._waiter.wait_event(event, "an earlier forward")
+            self._waiter.wait_event(self._unfinished.popleft(), "an earlier forward")
