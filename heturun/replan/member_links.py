@@ -44,7 +44,8 @@ class MemberLinks:
             if relay is None:
                 link = self._measured.get(frozenset((one.id, other.id)), _Link())
             else:
-                first, second = self._to_relay(one, relay), self._to_relay(other, relay)
+                first = self._to_relay(one, relay)
+                second = self._to_relay(other, relay)
                 link = _Link(first.latency_s + second.latency_s, min(first.bytes_per_s, second.bytes_per_s))
             if link.bytes_per_s < SLOW_BYTES_PER_S:
                 seconds = (link.latency_s, link.latency_s + _SIZES[-1] / link.bytes_per_s)
