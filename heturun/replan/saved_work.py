@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -394,7 +394,7 @@ class SavedWork:
         )
         try:
             with atomic_replace(str(directory / LINK_FILE), directory / LINK_FILE) as temporary:
-                write_bytes(temporary, json.dumps(link._asdict()).encode())
+                write_bytes(temporary, json.dumps(asdict(link)).encode())
             self.is_written = True
         except UserError as error:
             if is_first:

@@ -6,8 +6,10 @@ The launcher writes the file after each snapshot and checkpoint; `heturun/replan
 import os
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+
+import msgspec
 
 from pipeline.checkpointing.directory import find_latest, head_of
 from pipeline.checkpointing.visibility import is_listed
@@ -21,7 +23,8 @@ MARKER = "heturun_attempt.json"
 TRAINER_STATE = "trainer_state.json"  # the file that a Trainer writes last
 
 
-class JobLink(NamedTuple):
+@dataclass(frozen=True)
+class JobLink:
     """The content of replan-job.json, which holds no secret. Release 0.9.0 wrote only the first five fields, once.
 
     Attributes:
@@ -50,21 +53,8 @@ class JobLink(NamedTuple):
 
 def read_link(directory: Path) -> JobLink | None:
     """Return the link in a directory; None if it has none, or a damaged one."""
-    with suppress(OSError, AttributeError, KeyError, TypeError, ValueError):
-        values = parse_json((directory / LINK_FILE).read_bytes())
-        origin = values.get("origin")
-        return JobLink(
-            key_digest=str(values["key_digest"]),
-            run=str(values["run"]),
-            directory=str(values["directory"]),
-            checkpoint=str(values["checkpoint"]),
-            origin=None if origin is None else str(origin),
-            step=int(values.get("step", 0)),
-            host=str(values.get("host", "")),
-            key_file=str(values.get("key_file", "")),
-            started_at=float(values.get("started_at", 0.0)),
-            state_directory=str(values.get("state_directory", "")),
-        )
+    with suppress(OSError, ValueError):
+        return msgspec.convert(parse_json((directory / LINK_FILE).read_bytes()), JobLink)
     return None
 
 

@@ -9,6 +9,8 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
+
 from pipeline.checkpointing.job_link import LINK_FILE, read_link
 from pipeline.cluster.relay.protocol import is_service_name
 from pipeline.cluster.secure.channel import split_address
@@ -18,7 +20,7 @@ from pipeline.core.io.safe_parse import parse_json
 
 @dataclass(frozen=True, kw_only=True)
 class StoredJob:
-    """What a new launcher needs to continue a job.
+    """What a new launcher needs to continue a job. `job_migrations.py` completes the records of earlier releases.
 
     Attributes:
         run: a random name, which distinguishes this job from other jobs with the same key.
@@ -74,31 +76,10 @@ class StoredJob:
     @staticmethod
     def from_values(values: Mapping[str, Any]) -> StoredJob:
         """The inverse of `to_values`; raises `KeyError`, `TypeError` or `ValueError` for other values."""
-        members = tuple(str(address) for address in values["members"])
-        for address in members:
+        job = msgspec.convert(values, StoredJob)
+        for address in values["members"]:
             split_address(address)
-        return StoredJob(
-            run=str(values["run"]),
-            attempt=int(values["attempt"]),
-            port=int(values["port"]),
-            members=members,
-            description=None if values["description"] is None else dict(values["description"]),
-            reference=None if values["reference"] is None else dict(values["reference"]),
-            # Release 0.2.0 did not store these.
-            started_at=float(values.get("started_at", 0.0)),
-            saved=values.get("saved") is True,
-            version=str(values.get("version", "")),
-            is_linked=values.get("is_linked") is True,  # since 0.8.0
-            # Since 0.9.0:
-            step=int(values.get("step", 0)),
-            directory=str(values.get("directory", "")),
-            # Since 0.10.0:
-            host=str(values.get("host", "")),
-            origin=None if values.get("origin") is None else str(values["origin"]),
-            checkpoint=None if values.get("checkpoint") is None else str(values["checkpoint"]),
-            has_link=values.get("has_link") is not False,
-            abandoned=tuple(map(str, values.get("abandoned", ()))),  # since 0.12.0
-        )
+        return job
 
 
 class Claim(NamedTuple):
