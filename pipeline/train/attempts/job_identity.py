@@ -6,7 +6,7 @@
     --max-restarts       without --replan, see `first_start.py`
 
 Paths, weights that a snapshot restores, and whatever depends on the layout are not compared. Stopped jobs store their
-identity. An identity from 0.3.0 has no "format", and lists the model by its blocks; 0.2.0 also stores no computation.
+identity; see `identity_migrations.py` for those of earlier releases.
 
 Rank 0 adds what the job began from, its initial weights and a stream's first samples. Only a new launcher's first
 attempt compares that, so that a command does not adopt the snapshots of another experiment.
@@ -76,6 +76,7 @@ from pipeline.train.attempts.differences import (
     overruled_options,
 )
 from pipeline.train.attempts.first_start import compare_with_first_start
+from pipeline.train.attempts.identity_migrations import comparable_columns, comparable_modules
 from pipeline.train.attempts.model_identity import describe_model
 from pipeline.train.checks.data import (
     SampleColumns,
@@ -135,9 +136,8 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
         if columns is None:
             warn_of_unread_samples()
             columns = []
-        if job and "computation" not in job and isinstance(task.model, CutModel):
-            # The job was stopped under release 0.2.0, which guessed the last column (label counts) on the meta device.
-            columns = columns[:-1]
+        if isinstance(task.model, CutModel):
+            columns = comparable_columns(job, columns)
         training = [list(fingerprint(task.training_data)), *columns]
         data = {"training": [task.training_data.size, training]}
         for name, split in held_out.items():
@@ -148,8 +148,7 @@ def identify_task(settings: Settings, task_of: Callable[[], Task], world: World)
     code: list[Any] = [task.model.skeletons, task.criterion]
     if isinstance(task.model, CutModel):
         code = [task.model.recipe.template, task.model.recipe.loss]
-        if not job or "format" in job:
-            modules = [("", task.model.recipe.template)]
+        modules = comparable_modules(job, task.model)
     options = {}
     if task.optimizer is not None:
         options = _optimizer_options(task.optimizer.optimizer, task.optimizer.scheduler)
