@@ -1,3 +1,3 @@
 """The version of heturun, for both the launcher and the library."""
 
-VERSION = "0.12.0"
+VERSION = "0.13.0"
