@@ -219,6 +219,24 @@ def test_a_first_batch_of_equal_lengths_does_not_hide_the_kind_of_mean(function)
     assert_close(*(trained(make(kind, **even_at_first())) for kind in kinds))
 
 
+@pytest.mark.parametrize("mean", ["labels", "samples"])
+def test_labels_that_equal_the_tokens_of_an_even_batch_do_not_hide_the_kind_of_mean(mean):
+    def make_own(base):
+        class Own(base):
+            def compute_loss(self, model, inputs, **named):
+                if mean == "labels":
+                    return 2 * super().compute_loss(model, inputs, **named)
+                return per_sample(self, model(inputs["input_ids"]).logits[:, :-1], inputs["labels"][:, 1:])
+
+        options = even_at_first()
+        options["rows"] = [row | {"labels": row["input_ids"]} for row in options["rows"]]
+        return make(Own, model=llama, **options)
+
+    ours = make_own(heturun.Trainer)
+    assert f"is a mean over the {mean}" in said_of_loss(ours)
+    assert_close(ours.model.state_dict(), trained(make_own(transformers.Trainer))[0])
+
+
 def test_a_loss_of_both_kinds_is_found_although_the_first_batch_has_equal_lengths():
     trainer = make(with_loss(heturun.Trainer, of_both_kinds), **even_at_first())
     assert "the loss of a batch is a mean only if" in said_of_loss(trainer)
