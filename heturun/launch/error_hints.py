@@ -1,4 +1,4 @@
-"""Remedies for the errors of ssh, Python and torch when a host is unreachable, or a process cannot start."""
+"""Remedies for the errors of ssh, Python and torch when a host is unreachable, or a process fails."""
 
 import re
 import shlex
@@ -35,6 +35,12 @@ STALE_ADDRESS_REMEDY = (
     "if the program has destroyed a process group and makes another, give each group a new port, in MASTER_PORT or "
     "init_method='tcp://...'"
 )
+# Kernels run after their launch, so the traceback is that of a later call.
+DEVICE_ASSERTION = "device-side assert triggered"
+DEVICE_ASSERTION_REMEDY = (
+    "a GPU kernel has refused its input, most often a token id or a label that is out of range for the model; "
+    "check the data, or run with CUDA_LAUNCH_BLOCKING=1 to see the operation in the traceback"
+)
 # The error of a script's own parser: argparse's, and that of transformers' HfArgumentParser.
 _UNKNOWN_ARGUMENTS = re.compile(r"(?:unrecognized arguments|not used by the HfArgumentParser): (.*)")
 
@@ -69,3 +75,15 @@ def _forget_key(output: str, node: Node) -> str:
 def login(node: Node) -> str:
     """Return the ssh destination: "user@host" or "host"."""
     return f"{node.user}@{node.host}" if node.user else node.host
+
+
+def remedy_for_output(lines: Sequence[str], *, is_ddp: bool) -> str | None:
+    """Return the remedy for the error in the last lines of a failed worker, if heturun knows one."""
+    text = "\n".join(lines)
+    if not is_ddp and NO_RENDEZVOUS.search(text):
+        return NO_RENDEZVOUS_REMEDY
+    if is_ddp and STALE_ADDRESS.search(text):
+        return STALE_ADDRESS_REMEDY
+    if DEVICE_ASSERTION in text:
+        return DEVICE_ASSERTION_REMEDY
+    return misplaced_option(lines)

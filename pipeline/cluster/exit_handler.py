@@ -4,7 +4,7 @@ UserError            one line      status 2
 lost peer, timeout   one line      status 1     the launcher shows the failed peer's error, or else this rank's
                                                 traceback; under --replan this rank prints nothing
 UntrustedMessage     one line      status 1
-anything else        traceback     status 1
+anything else        traceback     status 1     after a GPU's error, that of its first exception
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def report_failures(control: LauncherConnection | None = None) -> Iterator[None]
         _notify(control, lambda channel: channel.failed(line, secondary=False, status=ERROR_STATUS))
         _exit(f"{line}\n", status=ERROR_STATUS)
     except Exception as error:
-        text = traceback.format_exc()
+        text = "".join(traceback.format_exception(find_gpu_error(error) or error))
         secondary = is_secondary(error)
         is_torchs_timeout = secondary and "timed out" in str(error).lower()
         is_timeout = isinstance(error, PeerOverdue) or is_torchs_timeout

@@ -53,7 +53,7 @@ def report_of(error: BaseException) -> ErrorReport:
     """Describe an exception, or the GPU error that has led to it."""
     gpu_error = find_gpu_error(error)
     if gpu_error is not None:
-        return gpu_error
+        return ErrorReport(GPU_ERROR.findall(str(gpu_error))[0].strip(), _class_names(gpu_error))
     for link in error_chain(error):
         if bad_sample_of(link):
             return ErrorReport(bad_sample_of(link), (*_class_names(error), BAD_SAMPLE))
@@ -83,7 +83,7 @@ def error_chain(error: BaseException) -> Iterator[BaseException]:
         link = link.__cause__ or link.__context__
 
 
-def find_gpu_error(error: BaseException) -> ErrorReport | None:
+def find_gpu_error(error: BaseException) -> BaseException | None:
     """Return the earliest error of this process's GPU in a chain of exceptions.
 
     A GPU error is sticky, so the code that cleans up after it raises further errors, among them the loss of a peer.
@@ -91,9 +91,8 @@ def find_gpu_error(error: BaseException) -> ErrorReport | None:
     earliest = None
     for link in error_chain(error):
         may_quote_a_peer = isinstance(link, PeerLost | TooFewReplicas)
-        match = GPU_ERROR.search(str(link))
-        if match is not None and not may_quote_a_peer:
-            earliest = ErrorReport(match[0].strip(), _class_names(link))
+        if GPU_ERROR.search(str(link)) and not may_quote_a_peer:
+            earliest = link
     return earliest
 
 

@@ -5,13 +5,7 @@ import signal
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from heturun.launch.error_hints import (
-    NO_RENDEZVOUS,
-    NO_RENDEZVOUS_REMEDY,
-    STALE_ADDRESS,
-    STALE_ADDRESS_REMEDY,
-    misplaced_option,
-)
+from heturun.launch.error_hints import remedy_for_output
 from heturun.launch.journal import Entry, Topic
 from heturun.launch.process_plan import ProcessPlan
 from heturun.launch.roles import Helper
@@ -76,12 +70,8 @@ class JobReport:
         lines = self._error_lines(verdict)
         if not lines:
             return [f"heturun: {self._headline(verdict)}"]
-        if not self.plan.is_ddp and any(map(NO_RENDEZVOUS.search, lines)):
-            return [f"heturun: {self._headline(verdict)}:", *lines, f"heturun: {NO_RENDEZVOUS_REMEDY}"]
-        if self.plan.is_ddp and STALE_ADDRESS.search("\n".join(lines)):
-            return [f"heturun: {self._headline(verdict)}:", *lines, f"heturun: {STALE_ADDRESS_REMEDY}"]
-        if misplaced := misplaced_option(lines):
-            return [f"heturun: {self._headline(verdict)}:", *lines, f"heturun: {misplaced}"]
+        if remedy := remedy_for_output(lines, is_ddp=self.plan.is_ddp):
+            return [f"heturun: {self._headline(verdict)}:", *lines, f"heturun: {remedy}"]
         if verdict.hang is not None:
             timeout = f"heturun: {self._name(verdict.rank)} timed out while waiting:"
             is_healthy = bool(verdict.hang.suspects) and verdict.rank not in verdict.hang.ranks

@@ -5,10 +5,11 @@ import traceback
 import pytest
 import torch.distributed as dist
 
+from heturun.launch.error_hints import remedy_for_output
 from heturun.launch.supervisor.crash_output import find_cause
 from heturun.launch.supervisor.faults import Cause, classify, error_of
 from heturun.launch.supervisor.root_cause import RootCause
-from pipeline.cluster.exit_handler import is_secondary
+from pipeline.cluster.exit_handler import is_secondary, report_failures
 from pipeline.core.error_report import report_of
 from pipeline.errors import PeerLost, SampleReadError, TooFewReplicas, TrainingDiverged, UserError
 
@@ -20,6 +21,7 @@ Compile with `TORCH_USE_CUDA_DSA` to enable device-side assertions.
 """
 ECC = "CUDA error: uncorrectable ECC error encountered"
 ILLEGAL = "CUDA error: an illegal memory access was encountered"
+ASSERTION = "CUDA error: device-side assert triggered"
 FRAMES = [f"frame #{number}: <unknown function> + 0x1098ec (0x7f01 in /lib/libc.so.6)" for number in range(40)]
 OPEN_MPI = ["[w1:4711] *** Process received signal ***", "[w1:4711] Signal: Aborted (6)", "[w1:4711] [ 0] /lib/libc.so"]
 
@@ -46,7 +48,7 @@ def raised_during(first: Exception, second: Exception) -> Exception:
 
 
 def test_cuda_errors_with_the_same_advice_are_different_failures():
-    texts = [ILLEGAL, "CUDA error: unspecified launch failure", "CUDA error: device-side assert triggered"]
+    texts = [ILLEGAL, "CUDA error: unspecified launch failure", ASSERTION]
     assert [classify(reported(RuntimeError(text + ADVICE))).error for text in texts] == texts
 
 
@@ -60,6 +62,30 @@ def test_a_sticky_error_is_reported_and_not_what_the_clean_up_raises_after_it(la
     assert report_of(error).line == f"RuntimeError: {ECC}"
     assert not is_secondary(error)
     assert classify(reported(error)).cause is Cause.DEVICE_FAILED
+
+
+def test_only_the_first_traceback_of_a_sticky_error_is_printed(capsys):
+    def forward():
+        raise RuntimeError(ASSERTION + ADVICE)
+
+    def clean_up():
+        raise RuntimeError(ASSERTION + ADVICE)
+
+    with pytest.raises(SystemExit), report_failures():
+        try:
+            forward()
+        finally:
+            clean_up()
+    printed = capsys.readouterr().err
+    assert "in forward" in printed and "in clean_up" not in printed
+
+
+def test_an_assertion_of_a_kernel_is_explained_whether_python_raises_it_or_a_destructor_aborts():
+    raised = reported(RuntimeError(ASSERTION + ADVICE)).message.splitlines()
+    aborted = ["terminate called after throwing an instance of 'c10::AcceleratorError'", f"  what():  {ASSERTION}"]
+    for lines in (raised, [*aborted, *ADVICE.splitlines(), *FRAMES[:19]]):
+        assert "a token id or a label that is out of range" in remedy_for_output(lines, is_ddp=False)
+    assert remedy_for_output(abort(ECC), is_ddp=False) is None
 
 
 def test_the_gpu_error_of_a_peer_is_not_blamed_on_the_worker_that_quotes_it():
