@@ -33,7 +33,7 @@ def describe_setup(plan: RunPlan, task: Task, collectives: Collectives) -> dict[
 
 
 def _describe_devices(plan: RunPlan, collectives: Collectives) -> str:
-    """Return a text such as "8 x Tesla T4 on 2 hosts"."""
+    """Return a text such as "8 x Tesla T4 on 2 hosts". It counts workers, so it says if they share GPUs."""
     world = collectives.world
     name = device_name(world.device)
     if plan.settings.emulate is not None:
@@ -45,4 +45,5 @@ def _describe_devices(plan: RunPlan, collectives: Collectives) -> str:
     hosts = len({place.host for place in world.places})
     if world.launcher != "heturun":  # other launchers ignore the hosts that the layout names
         hosts = max(1, world.size // world.local_size)
-    return f"{' and '.join(counts)} on {hosts} host{'s' * (hosts != 1)}"
+    is_shared = world.shares_gpu and "cpu" not in devices.workers_by_name
+    return f"{' and '.join(counts)} on {hosts} host{'s' * (hosts != 1)}{', sharing GPUs' if is_shared else ''}"

@@ -42,6 +42,8 @@ def test_a_job_on_gpus_has_the_losses_of_the_cpu(job, tmp_path, cpu_runs):
     results = job.run(partial(simulated_gpu.train, machine=MACHINE), tmp_path / "gpu")
     assert problem_of(results) is None, "\n".join(result.output for result in results)
     assert all(result.pcie for result in results), "the job has not used a GPU"
+    settings = next(event for event in results[0].events if event["event"] == "settings")
+    assert settings["devices"].endswith(", sharing GPUs") == (job.devices == "shared")
     if job.repeatable:
         cpu = cpu_runs(job.script, job.shape)[job.reference_key].check()
         found = [loss for result in results for loss in job.losses(result)] + results[-1].validation_losses[-1:]
