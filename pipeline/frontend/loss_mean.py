@@ -449,7 +449,7 @@ class MeanTest:
         """Distinguish a mean over labels from a mean over samples, given samples that all have equally many labels."""
         counts = [each.count for each in candidates if each.count is not None and batch.is_even(each.count)]
         counts = [count for count in counts if batch.whole[count.key].dim() > 1]
-        counts = [count for count in counts if not self._is_of_input(count, batch.whole, settings[0])]
+        counts = [count for count in counts if not self._is_input_that_equals_labels(count, batch.whole, settings[0])]
         if not counts:
             return found  # one label per sample
         unverified = replace(found, mean=Mean.UNTESTED) if found.count in counts else found
@@ -467,7 +467,7 @@ class MeanTest:
         means = [candidate for candidate in candidates if candidate.mean is not Mean.SUM]
         return self._closest(padded, means, whole_losses) or Finding(Mean.EVEN_BATCHES, counts[0])
 
-    def _is_of_input(self, count: LabelCount, batch: Any, setting: Setting) -> bool:
+    def _is_input_that_equals_labels(self, count: LabelCount, batch: Any, setting: Setting) -> bool:
         """Whether an entry merely equals the labels, as a language model's tokens do, and cannot hold their padding."""
         if self.labels is None or count.key == self.labels.key:
             return False

@@ -3,6 +3,7 @@
 from typing import Annotated, NamedTuple
 
 from pipeline.core.agreement import Fold
+from pipeline.core.io.formatting import plural
 from pipeline.core.sections import format_partitions
 from pipeline.models.dtypes import dtype_name
 from pipeline.models.profiler import device_name
@@ -46,4 +47,4 @@ def _describe_devices(plan: RunPlan, collectives: Collectives) -> str:
     if world.launcher != "heturun":  # other launchers ignore the hosts that the layout names
         hosts = max(1, world.size // world.local_size)
     is_shared = world.shares_gpu and "cpu" not in devices.workers_by_name
-    return f"{' and '.join(counts)} on {hosts} host{'s' * (hosts != 1)}{', sharing GPUs' if is_shared else ''}"
+    return f"{' and '.join(counts)} on {plural(hosts, 'host')}{', sharing GPUs' if is_shared else ''}"
