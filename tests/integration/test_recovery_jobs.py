@@ -67,6 +67,13 @@ def test_a_job_whose_gpu_is_broken_from_the_start_gives_up_after_three_attempts(
     assert re.match("heturun: gave up, since 3 attempts .*ECC", done.stderr.splitlines()[-1])
 
 
+@thorough
+def test_a_kernels_assertion_ends_the_job_with_a_remedy(tmp_path: Path) -> None:
+    done = heturun("-w", "2", *program("raise RuntimeError('CUDA error: device-side assert triggered')"), cwd=tmp_path)
+    assert done.returncode == 1, done.stderr
+    assert re.match("heturun: .*a token id or a label that is out of range", done.stderr.splitlines()[-1])
+
+
 FAILING_VALIDATION = """
 import heturun, torch
 class Fails:
