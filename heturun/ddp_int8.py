@@ -13,8 +13,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import psutil
-
 from heturun.worker.program import check_interpreter, find_program
 from pipeline.cluster.exit_handler import USER_STATUS
 from pipeline.core.import_hooks import when_imported
@@ -78,11 +76,13 @@ class ModelWatch:
 
 def _has_own_ranks() -> bool:
     """Return whether a child process has made a process group, which a tracker's or a loader's does not."""
-    with suppress(OSError, psutil.Error):  # a process or thread has ended meanwhile
-        for child in psutil.Process().children():
-            threads = Path(f"/proc/{child.pid}/task").glob("*/comm")
-            if any(name.read_text(errors="replace").startswith(GROUP_THREADS) for name in threads):
-                return True
+    # This module must run where only torch is installed, so it cannot ask psutil.
+    with suppress(OSError):  # a process or thread has ended meanwhile
+        for children in Path("/proc/self/task").glob("*/children"):
+            for pid in children.read_text().split():
+                threads = Path(f"/proc/{pid}/task").glob("*/comm")
+                if any(name.read_text(errors="replace").startswith(GROUP_THREADS) for name in threads):
+                    return True
     return False
 
 

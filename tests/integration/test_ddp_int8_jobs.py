@@ -415,9 +415,10 @@ def link_with_requirements(name, directory, extras=()):
             link_with_requirements(requirement.name, directory, requirement.extras)
 
 
-@thorough
 @pytest.mark.integration
-@pytest.mark.parametrize("entry", [(), ("-m", "heturun.ddp_int8")], ids=["by hand", "module"])
+@pytest.mark.parametrize(
+    "entry", [pytest.param((), marks=thorough), ("-m", "heturun.ddp_int8")], ids=["by hand", "module"]
+)
 def test_the_hook_and_the_sampler_need_only_torch_and_patch_nothing(tmp_path, entry):
     venv.create(tmp_path / "env", symlinks=True)
     link_with_requirements("torch", next(tmp_path.glob("env/lib/*/site-packages")))
