@@ -16,7 +16,7 @@ from heturun.replan.host.state import SNAPSHOTS
 from pipeline.cluster.snapshots.plan import SnapshotId
 from pipeline.cluster.snapshots.store import SnapshotStore
 from pipeline.core.io.atomic_write import file_checksum
-from tests.helpers.heturun_jobs import HETURUN, children_of, clean_environment
+from tests.helpers.heturun_jobs import HETURUN, JOB_LIMIT_S, children_of, clean_environment
 from tests.helpers.ports import free_port
 
 LIMIT_S = 240.0
@@ -71,7 +71,7 @@ class Command:
         return re.search(pattern, self.text()) is not None
 
     def ends_with(self, status: int, text: str = "") -> None:
-        assert self.process.wait(LIMIT_S) == status, self.text()
+        assert self.process.wait(JOB_LIMIT_S) == status, self.text()
         assert text in self.text().splitlines()[-1], self.text()
 
     def switch_off(self) -> None:
