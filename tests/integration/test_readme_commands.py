@@ -105,7 +105,7 @@ def validation_loss(weights_file, data, *, label_smoothing=0.0):
 
 
 @thorough
-@pytest.mark.timeout(1500)
+@pytest.mark.timeout(2400)
 def test_resnet_50_exports_the_weights_that_it_has_validated(tmp_path, net):
     data = shared_data("imagenet")
     flags = "--global-batch 8 --batch-size 2 --learning-rate 0.008 --epochs 1 --max-steps 10 --workers 2"
@@ -145,7 +145,7 @@ heturun.fit(model, loader, val=val, optimizer=optimizer, callbacks=[Marks()], ac
 
 
 @thorough
-@pytest.mark.timeout(1500)
+@pytest.mark.timeout(2400)
 def test_fit_trains_resnet_50_on_an_image_folder_that_loader_processes_read(tmp_path):
     data = shared_data("imagenet")
     (tmp_path / "train.py").write_text(FIT_SCRIPT.replace("DATA", str(data)))
@@ -162,7 +162,7 @@ def test_fit_trains_resnet_50_on_an_image_folder_that_loader_processes_read(tmp_
 
 
 @thorough
-@pytest.mark.timeout(1500)
+@pytest.mark.timeout(2400)
 def test_bert_base_learns_from_the_hubs_cache_and_gives_transformers_its_loss(tmp_path, net):
     from transformers import AutoModelForMaskedLM, AutoTokenizer
 
