@@ -28,6 +28,11 @@ _SEPARATORS = re.compile(
 )
 _CURSOR_CODES = re.compile(r"\x1b\[[0-9;?]*[A-Za-ln-z]")  # all codes except colour codes, which end in m
 _CONTROL_CODES = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\\)|[ -/]*[0-~])?|[\x07\x08]")
+# Python's resource tracker writes this, in one piece, when it removes the locks of a process that a signal has ended.
+# Every process with a tqdm bar has such a lock, and its user has nothing to mend.
+_LEFT_LOCKS = re.compile(
+    rb"(/[\w.@+-]+){1,32}/resource_tracker\.py:\d+: UserWarning: .* leaked semaphore objects .*\n +warnings\.warn\(\n"
+)
 
 
 class LineBuffer:
@@ -137,6 +142,8 @@ def read_lines(pipe: IO[bytes]) -> Iterator[list[str]]:
             chunk = _read(pipe)
             if not chunk:
                 break
+            if b"leaked semaphore" in chunk:  # the pattern is too slow for all output
+                chunk = _LEFT_LOCKS.sub(b"", chunk)
             lines = buffer.add(chunk, time.monotonic())
         lines += buffer.due_state(time.monotonic())
         if lines:

@@ -2,6 +2,8 @@
 
 import io
 import os
+import subprocess
+import sys
 from itertools import pairwise
 
 import pytest
@@ -44,6 +46,29 @@ def test_a_bar_that_stands_still_is_shown_without_further_output(monkeypatch):
         os.write(writing, b"\r2/2\n")
         os.close(writing)
         assert list(batches) == [["2/2"]]
+
+
+ENDED_PROGRAM = """
+import multiprocessing.shared_memory, os, signal
+lock = multiprocessing.get_context("spawn").RLock()
+memory = multiprocessing.shared_memory.SharedMemory(create=True, size=8)
+os.write(2, b"3it/s]")
+os.kill(os.getpid(), signal.SIGTERM)
+"""
+
+
+@pytest.mark.integration
+def test_only_the_warning_about_the_locks_of_an_ended_process_is_omitted():
+    written = subprocess.run([sys.executable, "-c", ENDED_PROGRAM], capture_output=True, timeout=60).stderr
+    assert b"leaked semaphore objects" in written
+    reading, writing = os.pipe()
+    os.write(writing, written)
+    os.close(writing)
+    with open(reading, "rb") as pipe:
+        warning, source = [line for batch in read_lines(pipe) for line in batch]
+    assert warning.startswith("3it/s]/")
+    assert "leaked shared_memory objects" in warning
+    assert source.strip() == "warnings.warn("
 
 
 @pytest.mark.parametrize("chunk_size", [1, 7, 1000])
