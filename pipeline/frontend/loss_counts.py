@@ -16,10 +16,11 @@ from pipeline.loading.counting import LabelCount
 from pipeline.models.labels import IGNORE_INDEX
 
 DRAWS = 24
-TOLERANCE = 1e-5  # allows for the epsilon in a denominator
+TOLERANCE = 2e-5  # allows for the epsilon in a denominator
 MAX_REPLAYED = 64  # operators
 _CLASSES = (0, 1, 2, 3)
 _WEIGHTS = (0.0, 0.25, 1.0, 2.5)
+_MISSING = (-1.0, math.nan, math.inf, -math.inf)  # what marks a missing target
 _NEVER_NEGATIVE = ("input_ids", "attention_mask")
 _ZERO_IF_FIRST_IS = frozenset(
     """div neg abs pow sqrt relu sum mean view _unsafe_view squeeze unsqueeze permute transpose t expand select slice
@@ -44,7 +45,7 @@ def count_of(divisors: Sequence[Node], sizes: Sequence[int], *, power: int = 0) 
     nodes = _ancestors(divisors[0])
     entries = [node for node in nodes if node.name == ENTRY]
     compared = (node.arguments.get(name) for node in nodes for name in ("other", "ignore_index"))
-    numbers = {value for value in compared if type(value) is int}
+    numbers = {value for value in compared if type(value) in (int, float) and math.isfinite(value)}
     candidates = [None, *(count for entry in entries for count in _candidates(entry, nodes, numbers))]
     for is_mask in (False, True):  # an entry of zeros and ones is first tried with other values too
         for count in candidates:
@@ -74,7 +75,7 @@ def _counts_labels(node: Node) -> bool:
     return node.name == CROSS_ENTROPY
 
 
-def _candidates(entry: Node, nodes: Sequence[Node], numbers: set[int]) -> Iterator[LabelCount]:
+def _candidates(entry: Node, nodes: Sequence[Node], numbers: set[float]) -> Iterator[LabelCount]:
     assert entry.value is not None
     if entry.key is None:
         return
@@ -87,9 +88,14 @@ def _candidates(entry: Node, nodes: Sequence[Node], numbers: set[int]) -> Iterat
         if entry.value.dtype is torch.bool:
             yield LabelCount(entry.key, shifted, ignored=0)
             continue
+        labels = sorted(number for number in numbers if type(number) is int)
         if not entry.value.is_floating_point():
-            for ignored in dict.fromkeys([IGNORE_INDEX, min(0, int(entry.value.min())), *sorted(numbers)]):
+            for ignored in dict.fromkeys([IGNORE_INDEX, min(0, int(entry.value.min())), *labels]):
                 yield from (LabelCount(entry.key, shifted, ignored, each) for each in weights)
+            for ignored in (IGNORE_INDEX, *labels):
+                yield LabelCount(entry.key, shifted, ignored, ignores_negative=True)
+        elif _counts_labels(nodes[0]):  # the loss converts them to integers
+            yield from (LabelCount(entry.key, shifted, ignored) for ignored in labels)
         yield LabelCount(entry.key, shifted, ignored=0, adds_values=True)
 
 
@@ -97,7 +103,7 @@ def _ratios(
     divisors: Sequence[Node],
     sizes: Sequence[int],
     count: LabelCount | None,
-    numbers: set[int],
+    numbers: set[float],
     *,
     power: int,
     is_mask: bool,
@@ -118,7 +124,7 @@ def _ratios(
                 yield _divisor_value(divisor, values) * size**power / counted
 
 
-def _domain(entry: Node, count: LabelCount | None, numbers: set[int], *, is_mask: bool) -> Tensor:
+def _domain(entry: Node, count: LabelCount | None, numbers: set[float], *, is_mask: bool) -> Tensor:
     """Return the values that an entry may have: those that it has, and others that a loss may treat differently."""
     value = entry.value
     assert value is not None
@@ -126,21 +132,24 @@ def _domain(entry: Node, count: LabelCount | None, numbers: set[int], *, is_mask
         return torch.tensor([False, True], device="cpu")
     seen = torch.unique(value)
     seen = torch.cat([seen[:4], seen[-2:]]).tolist()
-    is_counted = count is not None and count.key == entry.key
-    if value.is_floating_point():
-        return torch.tensor([*_WEIGHTS, *seen], dtype=value.dtype, device="cpu")
-    if is_mask and value.dim() > 1 and set(seen) <= {0, 1} and (not is_counted or count.ignored == 0):  # type: ignore[union-attr]
+    own = count if count is not None and count.key == entry.key else None
+    is_float = value.is_floating_point()
+    may_be_mask = own.ignored == 0 if own else count is not None and not is_float
+    if is_mask and may_be_mask and value.dim() > 1 and set(seen) <= {0, 1}:
         return torch.tensor([0, 1], dtype=value.dtype, device="cpu")
-    values = {*seen, *_CLASSES, *(near for number in numbers for near in (number, number + 1) if number >= 0)}
-    ignored = IGNORE_INDEX
-    if is_counted:
-        assert count is not None
-        if count.class_weights:
-            values = {label for label in values if label < len(count.class_weights)}
-        if count.adds_values or count.ignored < 0:
-            ignored = count.ignored
-    if value.dtype is torch.int64 and entry.key not in _NEVER_NEGATIVE:
-        values.add(ignored)
+    if is_float:
+        near = [number + step for number in sorted(numbers) for step in (-1, 0, 1)]
+        others = [] if own and own.adds_values else [*near, *_MISSING]
+        return torch.tensor([*_WEIGHTS, *seen, *others], device="cpu").to(value.dtype)
+
+    values = {*seen, *_CLASSES, *(int(number) + step for number in numbers for step in (0, 1) if number >= 0)}
+    negative = {IGNORE_INDEX, -1, *(int(number) for number in numbers if number < 0)}
+    if own and own.class_weights:
+        values = {label for label in values if label < len(own.class_weights)}
+    if own and (own.adds_values or own.class_weights):
+        negative = {own.ignored if own.adds_values or own.ignored < 0 else IGNORE_INDEX}
+    if value.dtype.is_signed and entry.key not in _NEVER_NEGATIVE:
+        values |= negative
     return torch.tensor(sorted(values), device="cpu").to(value.dtype)
 
 

@@ -402,9 +402,13 @@ class MeanTest:
         try:
             parts = [batch.samples.part(rows[:size]) for size in SIZES]
             for setting in settings:
-                traces = [LossTrace(self.libraries, falsifies=falsifies) for falsifies in (False, True)]
-                few, many = map(partial(self._traced, replace(setting, perturbation=0.0)), parts, traces)
-                structures.append(structure_of((few, many), has_read=any(trace.has_read for trace in traces)))
+                traced = partial(self._traced, replace(setting, perturbation=0.0))
+                first = LossTrace(self.libraries, falsifies=False)
+                few = traced(parts[0], first)
+                # A number that reaches an operator may be an index, and a wrong one would end a GPU's process.
+                second = LossTrace(self.libraries, falsifies=not first.has_read)
+                many = traced(parts[1], second)
+                structures.append(structure_of((few, many), has_read=first.has_read or second.has_read))
         except Exception as error:  # the values may still show how to weight it
             logger.debug("the operators of the loss cannot be examined: %r", error)
             return Structure(doubt=_CANNOT_EXAMINE)

@@ -35,6 +35,7 @@ OPAQUE = "an unknown tensor"
 
 MAX_KEPT_ELEMENTS = 1 << 18  # constants up to this size keep their values, as class weights need
 _PRINTS = ("__repr__", "__format__")
+_TO_NUMBERS = ("__int__", "tolist", "numpy")
 _SIZES = ("shape", "size", "numel", "nelement", "__len__", "unbind")
 
 
@@ -204,7 +205,7 @@ class LossTrace:
             self.has_read |= isinstance(value, _Read)
         if name in OTHER_READS and not is_checked:
             for tensor in tensors_in(args):
-                self._note_read(tensor)
+                self._note_read(tensor, is_total=name in _TO_NUMBERS and not tensor.dim())
         elif name in _SIZES and not is_checked and self.node_of(args[0]).is_selected:
             self._note_read(args[0])
 
@@ -230,10 +231,11 @@ class LossTrace:
         arguments = {name: self._as_nodes(value) for name, value in given.items()}
         return _derived(CROSS_ENTROPY, torch.Size(), arguments, is_of_library=self._is_in_library)
 
-    def _note_read(self, tensor: Tensor) -> None:
+    def _note_read(self, tensor: Tensor, *, is_total: bool = False) -> None:
+        """Note a read. The next layer clears one in a forward, unless Python may keep it as a total of the batch."""
         if not self.node_of(tensor).is_of_batch:
             return
-        if is_in_module():
+        if is_in_module() and not is_total:
             self._has_read_in_model = True
         else:
             self.has_read = True

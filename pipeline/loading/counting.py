@@ -41,6 +41,7 @@ class LabelCount:
     """Counts the labels in `batch[key]` that are not ignored; if `shifted`, without the first of each sequence.
 
     With `class_weights`, each label counts as the weight of its class; if it `adds_values`, as itself, like a weight.
+    If it `ignores_negative` labels, these are not counted either.
     """
 
     key: Any
@@ -48,6 +49,7 @@ class LabelCount:
     ignored: int = IGNORE_INDEX
     class_weights: tuple[float, ...] = field(default=(), repr=False)
     adds_values: bool = False
+    ignores_negative: bool = False
 
     def __call__(self, batch: Any) -> float:
         return self.of_each(batch[self.key]).sum().item()
@@ -60,7 +62,7 @@ class LabelCount:
         labels = labels.long()
         is_counted = labels != self.ignored
         if not self.class_weights:
-            return is_counted
+            return is_counted & (labels >= 0) if self.ignores_negative else is_counted
         weights = self._weights.to(labels.device, non_blocking=True)
         return weights[labels.clamp(0, len(weights) - 1)] * (is_counted & (labels >= 0))
 

@@ -24,6 +24,8 @@ BATCH = {  # no sample has a positive, an ignored label, a heavy weight or paddi
     "rare": torch.zeros(SAMPLES, 4, dtype=torch.bool),
     "p": torch.zeros(SAMPLES, 4),
     "w": torch.ones(SAMPLES),
+    "int32": torch.ones(SAMPLES, dtype=torch.int32),
+    "float mask": torch.ones(SAMPLES, 4),
 }
 CLASS_WEIGHTS = torch.tensor([1.0, 10.0, 3.0, 2.0])
 bce = F.binary_cross_entropy_with_logits
@@ -31,6 +33,10 @@ bce = F.binary_cross_entropy_with_logits
 
 def tokens(z):
     return z[:, :, None] * torch.arange(4.0)
+
+
+def masked_mean(losses, mask):
+    return (losses * mask).sum() / mask.sum()
 
 
 def with_written_column(z, b):
@@ -103,6 +109,19 @@ PROVEN = {
     "smoothed": (LabelCount("c"), lambda z, b: F.cross_entropy(z, b["c"], label_smoothing=0.1)),
     "logged values": (LabelCount("c"), logs_first),
     "ignore_index": (LabelCount("c", ignored=3), lambda z, b: F.nll_loss(z, b["c"], ignore_index=3)),
+    "ignore_index=-1": (LabelCount("c", ignored=-1), lambda z, b: F.cross_entropy(z, b["c"], ignore_index=-1)),
+    "labels other than -1": (LabelCount("tags", ignored=-1), lambda z, b: masked_mean(z.square(), b["tags"] != -1)),
+    "labels from 0": (LabelCount("tags", ignores_negative=True), lambda z, b: masked_mean(z.square(), b["tags"] >= 0)),
+    "int32 labels": (LabelCount("int32"), lambda z, b: F.cross_entropy(z, b["int32"].long())),
+    "float labels": (LabelCount("w"), lambda z, b: F.cross_entropy(z, b["w"].long())),
+    "clamped float mask": (
+        LabelCount("float mask", ignored=0, adds_values=True),
+        lambda z, b: (z.square() * b["float mask"]).sum() / b["float mask"].sum().clamp(min=1),
+    ),
+    "float mask and epsilon": (
+        LabelCount("float mask", ignored=0, adds_values=True),
+        lambda z, b: (z.square() * b["float mask"]).sum() / (b["float mask"].sum() + 1e-5),
+    ),
     "class weights": (
         LabelCount("c", class_weights=(1.0, 10.0, 3.0, 2.0)),
         lambda z, b: F.cross_entropy(z, b["c"], CLASS_WEIGHTS),
@@ -132,6 +151,10 @@ COUPLED = {
     "focal over a mask": lambda z, b: z.square().sum() / b["rare"].sum().clamp(min=1),
     "another mask": lambda z, b: (z * b["p"]).sum() / b["mask"].sum(),
     "smoothed count": lambda z, b: (z * b["rare"]).sum() / (b["rare"].sum() + 1),
+    "targets that are no NaN": lambda z, b: masked_mean((z - b["y"].nan_to_num()).square(), ~b["y"].isnan()),
+    "targets other than -9": lambda z, b: masked_mean((z - b["y"]).square(), b["y"] != -9),
+    "binary targets from 0": lambda z, b: masked_mean((z - b["p"]).square(), b["p"] >= 0),
+    "targets below a tensor": lambda z, b: masked_mean((z - b["y"]).square(), b["y"] < torch.tensor(80.0)),
     "pos_weight": lambda z, b: bce(z, b["p"], pos_weight=1 + b["p"].sum()),
     "complete targets": lambda z, b: F.mse_loss(z[b["p"] == 0], b["y"][b["p"] == 0]),
     "Dice": lambda z, b: 1 - 2 * (z * b["p"]).sum() / (z.sum() + b["p"].sum()),
@@ -210,6 +233,34 @@ def test_a_loss_that_cannot_be_proven_stays_whole_while_that_fits(name, inside):
     found = finding(UNPROVEN[name], inside=inside)
     assert found.coupling.reason and not found.coupling.is_strict
     assert found.mean.is_mean or found.mean is Mean.SUM  # as the values show
+
+
+def test_a_count_from_zero_leaves_out_every_negative_label():
+    count = finding(PROVEN["labels from 0"][1]).count
+    assert count({"tags": torch.tensor([[0, -1, 3, -100, -2]])}) == 2
+
+
+class ReadsFirst(Model):
+    def forward(self, batch):
+        positives = max(1, int(batch["p"].sum()))
+        return bce(super().forward(batch), batch["p"], reduction="sum") / positives
+
+
+def test_a_total_that_is_read_before_the_layers_keeps_the_batch_whole():
+    found = MeanTest(ReadsFirst(), lambda model, batch: model(batch), ON_CPU).find(lambda: Sampled.of_rows(BATCH))
+    assert found.coupling.reason == "the loss reads a value of the batch in Python"
+
+
+def test_a_length_that_is_read_indexes_no_row_beyond_a_table():
+    lengths = set()
+
+    def loss(z, b):
+        positions = torch.arange((3 + b["c"]).max().item())
+        lengths.add(len(positions))
+        return (z * F.embedding(positions, torch.ones(4, 1)).flatten()).square().mean()
+
+    assert finding(loss).coupling.reason == "the loss reads a value of the batch in Python"
+    assert lengths == {4}
 
 
 def test_a_weight_penalty_may_be_added_to_a_mean_but_not_to_a_sum():
