@@ -31,7 +31,8 @@ _CONTROL_CODES = re.compile(r"\x1b(\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(\x07|\x1b\
 # Python's resource tracker writes this, in one piece, when it removes the locks of a process that a signal has ended.
 # Every process with a tqdm bar has such a lock, and its user has nothing to mend.
 _LEFT_LOCKS = re.compile(
-    rb"(/[\w.@+-]+){1,32}/resource_tracker\.py:\d+: UserWarning: .* leaked semaphore objects .*\n +warnings\.warn\(\n"
+    rb"(/[\w .@+\x80-\xff-]+){1,32}/resource_tracker\.py:\d+: UserWarning: .* leaked semaphore objects .*\n"
+    rb" +warnings\.warn\(\n"
 )
 
 

@@ -274,7 +274,7 @@ def _shield_fork() -> None:
 
     The fork cannot simply ignore them, because multiprocessing ends its children with SIGTERM and then waits for them.
     """
-    if not _watches:
+    if not _watches or _watches[-1].deferred:  # programs that the fork starts would inherit the blocked signals
         return
     _watches[-1].restore_handlers()
     _watches[:] = [SignalWatch()]  # the fork's own forks inherit the blocked signals, and so need this hook as well

@@ -45,7 +45,7 @@ def count_of(divisors: Sequence[Node], sizes: Sequence[int], *, power: int = 0) 
     nodes = _ancestors(divisors[0])
     entries = [node for node in nodes if node.name == ENTRY]
     compared = (node.arguments.get(name) for node in nodes for name in ("other", "ignore_index"))
-    numbers = {value for value in compared if type(value) in (int, float) and math.isfinite(value)}
+    numbers = {value for value in compared if isinstance(value, int | float) and math.isfinite(value)}
     candidates = [None, *(count for entry in entries for count in _candidates(entry, nodes, numbers))]
     for is_mask in (False, True):  # an entry of zeros and ones is first tried with other values too
         for count in candidates:

@@ -282,7 +282,7 @@ class RunPlan:
     unequal: Partitions = ()  # the `counts` of each pipeline, unless all are the same
     unequal_ties: tuple[tuple[Tie, ...], ...] = ()  # the `ties` of each pipeline, if they are unequal
     peak_samples_per_s: float | None = None  # speed of a pipeline that never waits, if its blocks were measured
-    is_trial: bool = False  # whether `heturun compare` runs this job
+    may_recover: bool = True  # as `out_recovery.may_recover` returns it
 
     @property
     def settings(self) -> Settings:
@@ -312,15 +312,16 @@ class RunPlan:
     @property
     def is_interruptible(self) -> bool:
         """Whether signals, clocks or callbacks may cut a segment short."""
-        if self.step_schedule is None:
-            return False
+        return self.step_schedule is not None and (self.may_save_on_signal or self.step_schedule.cuts_on_request)
+
+    @property
+    def may_save_on_signal(self) -> bool:
         is_static = not self.settings.is_elastic_on(self.pipelines)
-        may_save = self.settings.saves_state or (self.recovers_in_out and is_static)
-        return may_save or self.step_schedule.cuts_on_request
+        return self.settings.saves_state or (self.recovers_in_out and is_static)
 
     @property
     def recovers_in_out(self) -> bool:
-        return self.step_schedule is not None and recovers_in_out(self.settings, is_trial=self.is_trial)
+        return self.step_schedule is not None and self.may_recover and recovers_in_out(self.settings)
 
     @property
     def partitions(self) -> Partitions:
@@ -379,9 +380,9 @@ class RunPlan:
         return replace(self, decisions=self.decisions.add(checkpoint=directory, resume=directory))
 
 
-def recovers_in_out(settings: Settings, *, is_trial: bool) -> bool:
+def recovers_in_out(settings: Settings) -> bool:
     """Return whether a run of `fit` or of a script with these options keeps a recovery checkpoint in --out."""
-    return not (settings.saves_state or settings.evaluate or settings.emulate is not None or is_trial)
+    return not (settings.saves_state or settings.evaluate or settings.emulate is not None)
 
 
 def plan_run(

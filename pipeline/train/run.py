@@ -57,6 +57,7 @@ from pipeline.train.profiling.measure import measure
 from pipeline.train.profiling.memory_model import MemoryModel
 from pipeline.train.run_hooks import NO_HOOKS, RunHooks
 from pipeline.train.saving.directory_checks import check_checkpoint_directory
+from pipeline.train.saving.out_recovery import may_recover
 from pipeline.train.saving.stream_state import position_stream
 from pipeline.train.startup import (
     dry_run,
@@ -133,7 +134,7 @@ def train(settings: Settings | Decisions, task: Task, world: World, *, hooks: Ru
 def _catching_signals(settings: Settings, world: World) -> AbstractContextManager[None]:
     if settings.saves_state:
         return saving_on_signals(settings.grace_s, world.control)
-    recovers = recovers_in_out(settings, is_trial=is_switched_on(os.environ, TRIAL))
+    recovers = may_recover(world) and recovers_in_out(settings)
     if recovers and not settings.is_elastic_on(world.num_pipelines) and not has_own_handlers():
         return saving_on_signals(settings.grace_s, world.control, is_deferred=True)
     return nullcontext()

@@ -38,6 +38,34 @@ elif end == "freeze":
 elif result.is_main:
     exec(end)
 """
+VALIDATING = """
+import os, subprocess, time, heturun, torch
+from pipeline.checkpointing import recovery
+from tests.unit.train.test_kept_weights import X, Y, net
+recovery.RECOVERY_INTERVAL_S = 0.3
+class Rows(torch.utils.data.Dataset):
+    def __init__(self, size):
+        self.size = size
+    def __len__(self):
+        return self.size
+    def __getitem__(self, number):
+        if torch.utils.data.get_worker_info() and not os.path.exists("trained"):
+            decoder = subprocess.Popen(["sleep", "5"])
+            decoder.terminate()
+            print("DECODER", decoder.wait(), flush=True)
+        if self.size > 160 and os.path.exists("trained"):
+            print("VALIDATES", flush=True)
+            time.sleep(0.01)
+        return X[0], Y[0]
+def step(*_):
+    open("trained", "w").close()
+    print("STEP", flush=True)
+    time.sleep(0.1)
+model = net()
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+optimizer.register_step_pre_hook(step)
+heturun.fit(model, Rows(160), val=Rows(20000), optimizer=optimizer, batch_size=4, workers=1, no_plots=True)
+"""
 LOADING = """
 import os, time, torch, transformers
 class Rows(torch.utils.data.Dataset):
@@ -135,6 +163,26 @@ def test_a_long_run_without_checkpoints_saves_at_sigterm_and_resumes_as_its_mess
     done = heturun(*words, *resume.split(), cwd=tmp_path)
     assert f"after {stopped} updates" in done.stdout, done.stdout + done.stderr
     torch.testing.assert_close(load_file(tmp_path / "model.safetensors"), plain_weights())
+
+
+@thorough
+@pytest.mark.parametrize(("word", "count"), [("STEP", 30), ("VALIDATES", 200)])
+def test_a_long_run_without_checkpoints_saves_although_the_signal_has_ended_its_loaders(word, count, tmp_path):
+    words = command(tmp_path, VALIDATING, "-w 2 --launcher local", "--placement 2x1")
+    status, output = stop_after(tmp_path, words, word, count, all_processes=True)
+    assert status == 128 + signal.SIGTERM and "the job stops" in output, output
+    stopped = re.search(r"the job stops after (\d+) updates", output)[1]
+    assert f"after {stopped} updates; to continue from it" in output
+    assert stopped == "40" or word == "STEP"
+    assert set(re.findall(r"DECODER (\S+)", output)) == {f"-{signal.SIGTERM:d}"}
+
+
+@thorough
+def test_stages_that_are_threads_offer_no_recovery_checkpoint(tmp_path):
+    words = command(tmp_path, FITTING, "-w 2 --launcher threads", "--placement 2x1 --epochs 5")
+    done = heturun(*words, cwd=tmp_path, END="pass", INTERVAL="0.01")
+    assert done.returncode == 0 and "recovery" not in done.stdout + done.stderr, done.stdout + done.stderr
+    assert not list(tmp_path.glob("out/recovery-*"))
 
 
 @thorough

@@ -110,7 +110,8 @@ def scratch_path(parent: Path, name: str) -> Iterator[Path]:
     try:
         with open(folder / _LOCK, "wb") as lock:
             has_locks = _takes(lock)
-            folder = folder.rename(parent / f".{name}.tmp-{token}")  # only now can another writer find it
+            with suppress(OSError):  # mounted buckets and SMB may refuse; then no other writer removes it
+                folder = folder.rename(parent / f".{name}.tmp-{token}")  # only now can another writer find it
             if has_locks:
                 remove_leftovers(parent, name)
             yield folder / "new"

@@ -445,7 +445,7 @@ class FitLoop(Worker):
         settings = self.settings
         callbacks = self.task.evaluation.callbacks
         is_needed = self.lr_scheduler.stateful or settings.keeps_best or settings.early_stopping_patience or callbacks
-        return settings.saves_state and not (self.collectives.is_elastic and is_needed)
+        return self.plan.may_save_on_signal and not (self.collectives.is_elastic and is_needed)
 
     def _own_shard(self) -> tuple[int, int]:
         """Return the number of live pipelines as far as this pipeline knows, and its index among them."""

@@ -511,7 +511,9 @@ class CheckpointManager:
 
         def check() -> None:  # start-up has not checked this, since the run has asked for no checkpoint
             self._stage.state.model_state(strict=True)
-            self._states.tensors()
+            for name, tensor in self._states.tensors().items():
+                if tensor.layout is not torch.strided:
+                    raise TypeError(f"{name} is a sparse tensor")
             json.dumps(self._states.values())
 
         def write() -> None:

@@ -1,6 +1,6 @@
 """The record of what a run began from: the weights of `init=`, or else the files of its pretrained model.
 
-The record is a checksum of a sample of the files' tensors, so it depends on neither their path nor their format, nor
+The record is a checksum of a sample of the files' tensors, so it depends on neither their path nor
 on a head that the script has added. Nothing is downloaded for a pretrained model.
 """
 
@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -106,9 +106,11 @@ def _pretrained(model: nn.Module) -> InitialWeights:
 
 def _named_source(module: nn.Module) -> tuple[str, str | None] | None:
     """Return the name and the commit that transformers or diffusers has noted in a model's config."""
-    config: Any = vars(module).get("config") or vars(module).get("_internal_dict")
-    name = getattr(config, "_name_or_path", None)
-    return (str(name), getattr(config, "_commit_hash", None)) if name else None
+    config = vars(module).get("config", vars(module).get("_internal_dict"))
+    with suppress(Exception):  # a program's own config may raise anything for an unknown name
+        if name := config._name_or_path:  # type: ignore[union-attr]
+            return str(name), getattr(config, "_commit_hash", None)
+    return None
 
 
 def _candidates(name: str, revision: str | None) -> Iterator[Path]:

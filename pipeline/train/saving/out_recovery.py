@@ -12,6 +12,8 @@ from pathlib import Path
 from pipeline.checkpointing.directory import Writer
 from pipeline.checkpointing.disk import Disk
 from pipeline.checkpointing.last_save import report_recovery
+from pipeline.cluster.world import World
+from pipeline.core.extra_arguments import TRIAL, is_switched_on
 from pipeline.core.log import STDOUT, get_logger
 from pipeline.errors import UserError, one_line
 from pipeline.replan.snapshots import Contents
@@ -19,6 +21,12 @@ from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 
 logger = get_logger(__name__)
+
+
+def may_recover(world: World) -> bool:
+    """Return False for a trial of `heturun compare`, and for stages that are threads, which cannot save together."""
+    has_stage_threads = world.identity.threads and max(world.placement.depths) > 1
+    return not (has_stage_threads or is_switched_on(os.environ, TRIAL))
 
 
 class RecoveryInOut:

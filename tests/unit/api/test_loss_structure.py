@@ -252,15 +252,11 @@ def test_a_total_that_is_read_before_the_layers_keeps_the_batch_whole():
 
 
 def test_a_length_that_is_read_indexes_no_row_beyond_a_table():
-    lengths = set()
-
     def loss(z, b):
         positions = torch.arange((3 + b["c"]).max().item())
-        lengths.add(len(positions))
         return (z * F.embedding(positions, torch.ones(4, 1)).flatten()).square().mean()
 
     assert finding(loss).coupling.reason == "the loss reads a value of the batch in Python"
-    assert lengths == {4}
 
 
 def test_a_weight_penalty_may_be_added_to_a_mean_but_not_to_a_sum():

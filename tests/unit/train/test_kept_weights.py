@@ -1,5 +1,6 @@
 """Trained weights reach a disk: rescues, the recovery checkpoint in --out, and what exports leave behind."""
 
+import errno
 import os
 import re
 import shutil
@@ -141,6 +142,48 @@ def test_state_that_no_checkpoint_can_store_does_not_end_a_run_that_asked_for_no
     model[1] = Odd()
     assert fit(model=model, before_step=lambda: time.sleep(0.05)).steps == STEPS
     assert capsys.readouterr().err.count("no recovery checkpoint can be kept") == 1
+
+
+def test_a_sparse_optimiser_state_does_not_end_a_run_that_asked_for_no_checkpoint(monkeypatch, capsys):
+    class Sparse(torch.optim.SGD):
+        def step(self, closure=None):
+            time.sleep(0.02)
+            self.state[self.param_groups[0]["params"][0]]["seen"] = torch.eye(2).to_sparse()
+
+    monkeypatch.setattr(recovery, "RECOVERY_INTERVAL_S", 0.1)
+    model = net()
+    result = heturun.fit(model, (X, Y), optimizer=Sparse(model.parameters()), batch_size=4, no_plots=True, device="cpu")
+    assert result.steps == STEPS
+    assert "is a sparse tensor" in capsys.readouterr().err
+
+
+class Options(dict):
+    __getattr__ = dict.__getitem__
+
+
+@pytest.mark.parametrize("config", [Options(width=4), X.numpy()], ids=["attributes", "array"])
+def test_a_model_may_have_any_config_of_its_own(config):
+    model = net()
+    model.config = config
+    torch.testing.assert_close(dict(fit(model=model, checkpoint="ck").weights), plain_weights())
+
+
+def test_an_export_needs_no_mount_that_renames_directories(monkeypatch):
+    def files_only(rename):
+        def renamed(source, target):
+            if os.path.isdir(source):
+                raise OSError(errno.ENOTSUP, "Operation not supported")
+            rename(source, target)
+
+        return renamed
+
+    for name in ("rename", "replace"):
+        monkeypatch.setattr(os, name, files_only(getattr(os, name)))
+    os.mkdir("tuned")
+    write_file({"weight": X}, Path("model.safetensors"))
+    write_directory(lambda folder: save_file({"weight": X}, folder / "model.safetensors"), Path("tuned"))
+    assert sorted(map(str, Path().rglob("*"))) == ["model.safetensors", "tuned", "tuned/model.safetensors"]
+    assert torch.equal(load_file("tuned/model.safetensors")["weight"], X)
 
 
 @pytest.mark.parametrize("kind", ["file", "new directory", "directory"])
