@@ -36,6 +36,7 @@ OPAQUE = "an unknown tensor"
 MAX_KEPT_ELEMENTS = 1 << 18  # constants up to this size keep their values, as class weights need
 _PRINTS = ("__repr__", "__format__")
 _TO_NUMBERS = ("__int__", "tolist", "numpy")
+_PUT_BACK = (WRITE, "index_put", "index_add", "index_copy", "scatter", "scatter_add", "masked_scatter")
 _SIZES = ("shape", "size", "numel", "nelement", "__len__", "unbind")
 
 
@@ -51,6 +52,7 @@ class Node:
         value: that of an entry or a small constant.
         is_of_library: whether only libraries with known losses have computed it from the entries and layers.
         is_selected: whether its shape depends on values.
+        is_subset: whether the program has selected it by the batch's entries, unlike a router; layers preserve this.
     """
 
     name: str
@@ -64,6 +66,8 @@ class Node:
     is_of_batch: bool = False
     is_of_library: bool = True
     is_selected: bool = False
+    is_subset: bool = False
+    follows_layer: bool = False
     is_mask: bool = False
 
     @property
@@ -189,7 +193,10 @@ class LossTrace:
             node = _derived(name.removesuffix("_"), tensor.shape, arguments, is_of_library=self._is_in_library)
             node.op = op
             node.output = output
-            node.is_selected |= selects and node.is_of_batch and not name.endswith(("one_hot", "ctc_loss"))
+            if selects and node.is_of_batch and not name.endswith(("one_hot", "ctc_loss")):
+                choosers = node.parents[1:] or node.parents
+                node.is_selected = True
+                node.is_subset |= not self._is_in_library and not any(each.follows_layer for each in choosers)
             self._set(tensor, node, is_write=is_write and any(tensor is argument for argument in given.values()))
         return result
 
@@ -249,12 +256,15 @@ class LossTrace:
         for tensor in tensors_in(result):
             node = self.node_of(tensor)
             if node.is_of_batch and node.shape and not isinstance(tensor, DeferredLogits):
-                self._set(tensor, Node(LAYER, node.shape, {"self": node}, is_of_batch=True))
+                layer = Node(LAYER, node.shape, {"self": node}, is_of_batch=True, follows_layer=True)
+                layer.is_selected = layer.is_subset = node.is_subset
+                self._set(tensor, layer)
                 self._has_read_in_model = False
 
 
 def _derived(name: str, shape: torch.Size, arguments: dict[str, Any], *, is_of_library: bool) -> Node:
     parents = nodes_in(arguments.values())
+    shaping = parents[:1] if name in _PUT_BACK else parents
     return Node(
         name,
         shape,
@@ -263,6 +273,8 @@ def _derived(name: str, shape: torch.Size, arguments: dict[str, Any], *, is_of_l
         is_of_batch=any(parent.is_of_batch for parent in parents),
         is_of_library=is_of_library and all(parent.is_of_library or not parent.is_of_batch for parent in parents),
         is_selected=bool(shape) and any(parent.is_selected for parent in parents),
+        is_subset=bool(shape) and any(parent.is_subset for parent in shaping),
+        follows_layer=any(parent.follows_layer for parent in parents),
     )
 
 

@@ -251,6 +251,40 @@ def test_a_total_that_is_read_before_the_layers_keeps_the_batch_whole():
     assert found.coupling.reason == "the loss reads a value of the batch in Python"
 
 
+class Selects(Model):
+    """Runs its first layer on some rows, and returns either those or all."""
+
+    def __init__(self, choose, puts_back):
+        super().__init__()
+        self.router = nn.Linear(5, 1)
+        self.choose = choose
+        self.puts_back = puts_back
+
+    def forward(self, batch):
+        chosen = self.choose(self, batch)
+        hidden = self.first(batch["x"][chosen])
+        if self.puts_back == "write":
+            hidden = torch.zeros(len(chosen), 4).index_put((chosen,), hidden)
+        elif self.puts_back == "join":
+            hidden = torch.cat([hidden, self.first(batch["x"][~chosen])])
+        return self.last(hidden).square().mean()
+
+
+@pytest.mark.parametrize(
+    ("choose", "puts_back", "reason"),
+    [
+        (lambda model, batch: batch["w"] > 0, None, "the loss selects elements before a mean"),
+        (lambda model, batch: batch["w"] > 0, "write", ""),
+        (lambda model, batch: model.router(batch["x"])[:, 0] > 0, "join", ""),
+    ],
+    ids=["labelled rows", "written back", "experts"],
+)
+def test_a_selection_before_the_last_layer_counts_unless_all_rows_return(choose, puts_back, reason):
+    torch.manual_seed(0)
+    test = MeanTest(Selects(choose, puts_back), lambda model, batch: model(batch), ON_CPU)
+    assert test.find(lambda: Sampled.of_rows(BATCH)).coupling.reason == reason
+
+
 def test_a_length_that_is_read_indexes_no_row_beyond_a_table():
     def loss(z, b):
         positions = torch.arange((3 + b["c"]).max().item())
