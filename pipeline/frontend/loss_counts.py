@@ -18,6 +18,7 @@ from pipeline.models.labels import IGNORE_INDEX
 DRAWS = 24
 TOLERANCE = 2e-5  # allows for the epsilon in a denominator
 MAX_REPLAYED = 64  # operators
+MAX_LABEL = 1 << 30  # a comparison with a larger number singles out no label
 _CLASSES = (0, 1, 2, 3)
 _WEIGHTS = (0.0, 0.25, 1.0, 2.5)
 _MISSING = (-1.0, math.nan, math.inf, -math.inf)  # what marks a missing target
@@ -45,7 +46,7 @@ def count_of(divisors: Sequence[Node], sizes: Sequence[int], *, power: int = 0) 
     nodes = _ancestors(divisors[0])
     entries = [node for node in nodes if node.name == ENTRY]
     compared = (node.arguments.get(name) for node in nodes for name in ("other", "ignore_index"))
-    numbers = {value for value in compared if isinstance(value, int | float) and math.isfinite(value)}
+    numbers = {value for value in compared if isinstance(value, int | float) and abs(value) < MAX_LABEL}
     candidates = [None, *(count for entry in entries for count in _candidates(entry, nodes, numbers))]
     for is_mask in (False, True):  # an entry of zeros and ones is first tried with other values too
         for count in candidates:
@@ -88,15 +89,16 @@ def _candidates(entry: Node, nodes: Sequence[Node], numbers: set[float]) -> Iter
         if entry.value.dtype is torch.bool:
             yield LabelCount(entry.key, shifted, ignored=0)
             continue
-        labels = sorted(number for number in numbers if type(number) is int)
-        if not entry.value.is_floating_point():
+        labels = sorted(int(number) for number in numbers if number == int(number))
+        weighted = LabelCount(entry.key, shifted, ignored=0, adds_values=True)
+        if entry.value.is_floating_point():
+            yield weighted
+            yield from (LabelCount(entry.key, shifted, ignored) for ignored in (0, *labels))
+        else:
             for ignored in dict.fromkeys([IGNORE_INDEX, min(0, int(entry.value.min())), *labels]):
                 yield from (LabelCount(entry.key, shifted, ignored, each) for each in weights)
-            for ignored in (IGNORE_INDEX, *labels):
-                yield LabelCount(entry.key, shifted, ignored, ignores_negative=True)
-        elif _counts_labels(nodes[0]):  # the loss converts them to integers
-            yield from (LabelCount(entry.key, shifted, ignored) for ignored in labels)
-        yield LabelCount(entry.key, shifted, ignored=0, adds_values=True)
+            yield weighted
+        yield from (LabelCount(entry.key, shifted, each, ignores_negative=True) for each in (IGNORE_INDEX, *labels))
 
 
 def _ratios(
@@ -111,8 +113,10 @@ def _ratios(
     """Yield the divisor over the count for made-up entries, of which some have only one element to count."""
     generator = torch.Generator().manual_seed(0)
     for divisor, size in zip(divisors, sizes, strict=True):
-        entries = [node for node in _ancestors(divisor) if node.name == ENTRY]
-        domains = {entry: _domain(entry, count, numbers, is_mask=is_mask) for entry in entries}
+        nodes = _ancestors(divisor)
+        compares = any(node.is_mask and node.name != ENTRY for node in nodes)
+        entries = [node for node in nodes if node.name == ENTRY]
+        domains = {entry: _domain(entry, count, numbers, is_mask=is_mask, compares=compares) for entry in entries}
         for draw in range(DRAWS):
             values = {}
             for entry, domain in domains.items():
@@ -124,8 +128,11 @@ def _ratios(
                 yield _divisor_value(divisor, values) * size**power / counted
 
 
-def _domain(entry: Node, count: LabelCount | None, numbers: set[float], *, is_mask: bool) -> Tensor:
-    """Return the values that an entry may have: those that it has, and others that a loss may treat differently."""
+def _domain(entry: Node, count: LabelCount | None, numbers: set[float], *, is_mask: bool, compares: bool) -> Tensor:
+    """Return the values that an entry may have: those that it has, and others that a loss may treat differently.
+
+    If the divisor `compares` values, a float entry is taken for targets, and never for a mask.
+    """
     value = entry.value
     assert value is not None
     if value.dtype is torch.bool:
@@ -134,7 +141,10 @@ def _domain(entry: Node, count: LabelCount | None, numbers: set[float], *, is_ma
     seen = torch.cat([seen[:4], seen[-2:]]).tolist()
     own = count if count is not None and count.key == entry.key else None
     is_float = value.is_floating_point()
-    may_be_mask = own.ignored == 0 if own else count is not None and not is_float
+    if own:
+        may_be_mask = own.ignored == 0 and not (is_float and compares)
+    else:
+        may_be_mask = count is not None and not is_float
     if is_mask and may_be_mask and value.dim() > 1 and set(seen) <= {0, 1}:
         return torch.tensor([0, 1], dtype=value.dtype, device="cpu")
     if is_float:
@@ -209,7 +219,11 @@ def vanishes(node: Node, count: LabelCount) -> bool:
             return is_zero(arguments["self"]) and is_zero(arguments["other"])
         if part.name == CROSS_ENTROPY:
             labels = blank(arguments["target"])
-            return labels is not None and bool((labels == arguments["ignore_index"]).all())
+            if labels is None:
+                return False
+            if count.ignores_negative and arguments["ignore_index"] < 0:  # it accepts no other negative label
+                return bool((labels < 0).all())
+            return bool((labels == arguments["ignore_index"]).all())
         if part.name in ("where", "masked_fill"):
             names = ("condition", "self", "other") if part.name == "where" else ("mask", "value", "self")
             condition, if_true, if_false = (arguments[name] for name in names)

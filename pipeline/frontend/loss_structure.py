@@ -275,6 +275,8 @@ class _Analysis:
         is_regular = len(axes) == 1 and _is_proportional(few.shape[axes[0]], many.shape[axes[0]])
         if not is_regular or (few.name != LAYER and axes != [0]):
             raise _Stop(Structure(doubt="uses a tensor that has no row for each sample"))
+        if few.is_subset:
+            self._note("selects elements by their values")
         return _Rows(1 if few.shape[axes[0]] == SIZES[0] else None)
 
     def _new_rows(self, pair: _Pair) -> _Rows:

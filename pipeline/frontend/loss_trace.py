@@ -36,6 +36,7 @@ OPAQUE = "an unknown tensor"
 MAX_KEPT_ELEMENTS = 1 << 18  # constants up to this size keep their values, as class weights need
 _PRINTS = ("__repr__", "__format__")
 _TO_NUMBERS = ("__int__", "tolist", "numpy")
+_BOUNDS = ("max", "min", "amax", "amin")  # a forward reads these to trim or check its inputs
 _PUT_BACK = (WRITE, "index_put", "index_add", "index_copy", "scatter", "scatter_add", "masked_scatter")
 _SIZES = ("shape", "size", "numel", "nelement", "__len__", "unbind")
 
@@ -52,7 +53,8 @@ class Node:
         value: that of an entry or a small constant.
         is_of_library: whether only libraries with known losses have computed it from the entries and layers.
         is_selected: whether its shape depends on values.
-        is_subset: whether the program has selected it by the batch's entries, unlike a router; layers preserve this.
+        is_subset: whether the program has selected it by a mask of the batch that happens to keep every element.
+            Layers preserve this, until the elements are put back.
     """
 
     name: str
@@ -193,10 +195,11 @@ class LossTrace:
             node = _derived(name.removesuffix("_"), tensor.shape, arguments, is_of_library=self._is_in_library)
             node.op = op
             node.output = output
-            if selects and node.is_of_batch and not name.endswith(("one_hot", "ctc_loss")):
-                choosers = node.parents[1:] or node.parents
-                node.is_selected = True
-                node.is_subset |= not self._is_in_library and not any(each.follows_layer for each in choosers)
+            node.is_selected |= selects and node.is_of_batch and not name.endswith(("one_hot", "ctc_loss"))
+            if selects and name in ("index", "masked_select") and tensor.numel() == args[0].numel():
+                masks = node.parents[1:]
+                is_by_entries = all(mask.is_of_batch and not mask.follows_layer for mask in masks)
+                node.is_subset |= is_by_entries and not self._is_in_library
             self._set(tensor, node, is_write=is_write and any(tensor is argument for argument in given.values()))
         return result
 
@@ -212,7 +215,8 @@ class LossTrace:
             self.has_read |= isinstance(value, _Read)
         if name in OTHER_READS and not is_checked:
             for tensor in tensors_in(args):
-                self._note_read(tensor, is_total=name in _TO_NUMBERS and not tensor.dim())
+                is_number = name in _TO_NUMBERS and not tensor.dim()
+                self._note_read(tensor, is_total=is_number and self.node_of(tensor).name not in _BOUNDS)
         elif name in _SIZES and not is_checked and self.node_of(args[0]).is_selected:
             self._note_read(args[0])
 
@@ -257,7 +261,7 @@ class LossTrace:
             node = self.node_of(tensor)
             if node.is_of_batch and node.shape and not isinstance(tensor, DeferredLogits):
                 layer = Node(LAYER, node.shape, {"self": node}, is_of_batch=True, follows_layer=True)
-                layer.is_selected = layer.is_subset = node.is_subset
+                layer.is_subset = node.is_subset
                 self._set(tensor, layer)
                 self._has_read_in_model = False
 
@@ -273,7 +277,7 @@ def _derived(name: str, shape: torch.Size, arguments: dict[str, Any], *, is_of_l
         is_of_batch=any(parent.is_of_batch for parent in parents),
         is_of_library=is_of_library and all(parent.is_of_library or not parent.is_of_batch for parent in parents),
         is_selected=bool(shape) and any(parent.is_selected for parent in parents),
-        is_subset=bool(shape) and any(parent.is_subset for parent in shaping),
+        is_subset=bool(shape) and not name.startswith("new_") and any(parent.is_subset for parent in shaping),
         follows_layer=any(parent.follows_layer for parent in parents),
     )
 

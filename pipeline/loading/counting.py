@@ -59,7 +59,8 @@ class LabelCount:
         labels = labels[..., 1:] if self.shifted else labels
         if self.adds_values:
             return labels.float()
-        labels = labels.long()
+        if self.class_weights or not labels.is_floating_point():
+            labels = labels.long()
         is_counted = labels != self.ignored
         if not self.class_weights:
             return is_counted & (labels >= 0) if self.ignores_negative else is_counted

@@ -112,6 +112,15 @@ PROVEN = {
     "ignore_index=-1": (LabelCount("c", ignored=-1), lambda z, b: F.cross_entropy(z, b["c"], ignore_index=-1)),
     "labels other than -1": (LabelCount("tags", ignored=-1), lambda z, b: masked_mean(z.square(), b["tags"] != -1)),
     "labels from 0": (LabelCount("tags", ignores_negative=True), lambda z, b: masked_mean(z.square(), b["tags"] >= 0)),
+    "targets other than -9": (LabelCount("y", ignored=-9), lambda z, b: masked_mean(z.square(), b["y"] != -9.0)),
+    "positive targets": (
+        LabelCount("float mask", ignored=0, ignores_negative=True),
+        lambda z, b: masked_mean(z.square(), b["float mask"] > 0),
+    ),
+    "a sum over the labels from 0": (
+        LabelCount("c", ignores_negative=True),
+        lambda z, b: F.cross_entropy(z, b["c"], ignore_index=-1, reduction="sum") / (b["c"] >= 0).sum(),
+    ),
     "int32 labels": (LabelCount("int32"), lambda z, b: F.cross_entropy(z, b["int32"].long())),
     "float labels": (LabelCount("w"), lambda z, b: F.cross_entropy(z, b["w"].long())),
     "clamped float mask": (
@@ -152,8 +161,7 @@ COUPLED = {
     "another mask": lambda z, b: (z * b["p"]).sum() / b["mask"].sum(),
     "smoothed count": lambda z, b: (z * b["rare"]).sum() / (b["rare"].sum() + 1),
     "targets that are no NaN": lambda z, b: masked_mean((z - b["y"].nan_to_num()).square(), ~b["y"].isnan()),
-    "targets other than -9": lambda z, b: masked_mean((z - b["y"]).square(), b["y"] != -9),
-    "binary targets from 0": lambda z, b: masked_mean((z - b["p"]).square(), b["p"] >= 0),
+    "targets of 1": lambda z, b: masked_mean(z.square(), b["float mask"] == 1),
     "targets below a tensor": lambda z, b: masked_mean((z - b["y"]).square(), b["y"] < torch.tensor(80.0)),
     "pos_weight": lambda z, b: bce(z, b["p"], pos_weight=1 + b["p"].sum()),
     "complete targets": lambda z, b: F.mse_loss(z[b["p"] == 0], b["y"][b["p"] == 0]),
@@ -238,6 +246,8 @@ def test_a_loss_that_cannot_be_proven_stays_whole_while_that_fits(name, inside):
 def test_a_count_from_zero_leaves_out_every_negative_label():
     count = finding(PROVEN["labels from 0"][1]).count
     assert count({"tags": torch.tensor([[0, -1, 3, -100, -2]])}) == 2
+    count = finding(PROVEN["positive targets"][1]).count
+    assert count({"float mask": torch.tensor([[0, -1, 0.5, 3, math.nan]])}) == 2
 
 
 class ReadsFirst(Model):
@@ -273,7 +283,7 @@ class Selects(Model):
 @pytest.mark.parametrize(
     ("choose", "puts_back", "reason"),
     [
-        (lambda model, batch: batch["w"] > 0, None, "the loss selects elements before a mean"),
+        (lambda model, batch: batch["w"] > 0, None, "the loss selects elements by their values"),
         (lambda model, batch: batch["w"] > 0, "write", ""),
         (lambda model, batch: model.router(batch["x"])[:, 0] > 0, "join", ""),
     ],
@@ -283,6 +293,18 @@ def test_a_selection_before_the_last_layer_counts_unless_all_rows_return(choose,
     torch.manual_seed(0)
     test = MeanTest(Selects(choose, puts_back), lambda model, batch: model(batch), ON_CPU)
     assert test.find(lambda: Sampled.of_rows(BATCH)).coupling.reason == reason
+
+
+class Pools(Model):
+    def forward(self, batch):
+        hidden = self.first(batch["x"][:, None] * batch["y"][:, : int(batch["c"].max()) + 3, None])
+        is_last = batch["tags"] * torch.arange(4) == 3
+        return self.last(hidden[is_last])[:, 0].square().mean()
+
+
+def test_trimming_the_inputs_and_pooling_one_token_of_each_sample_do_not_keep_the_batch_whole():
+    found = MeanTest(Pools(), lambda model, batch: model(batch), ON_CPU).find(lambda: Sampled.of_rows(BATCH))
+    assert (found.mean, found.coupling.reason) == (Mean.SAMPLES, "")
 
 
 def test_a_length_that_is_read_indexes_no_row_beyond_a_table():
