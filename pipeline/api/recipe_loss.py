@@ -17,8 +17,8 @@ from pipeline.core.plugins import is_plugin, load_object
 from pipeline.datasets.base import Split, Splits
 from pipeline.errors import UserError
 from pipeline.frontend.cut import cut
-from pipeline.frontend.loss_mean import Finding, Mean, MeanTest, Sampled
-from pipeline.frontend.loss_weighting import find_in_cut_model, log_replicas_as_in_ddp, spread_indices, with_finding
+from pipeline.frontend.loss.mean import Finding, Mean, MeanTest, Sampled
+from pipeline.frontend.loss.weighting import find_in_cut_model, log_replicas_as_in_ddp, spread_indices, with_finding
 from pipeline.loading.counting import LabelCount
 from pipeline.loading.damaged import readable_samples
 from pipeline.loading.loader import Batch, Key, Samples, is_read_with_inputs, sample_of

@@ -13,7 +13,7 @@ from pipeline.api.evaluation import named_sets, output_split, validation_split
 from pipeline.cluster.world import World
 from pipeline.errors import UserError
 from pipeline.frontend.cut import cut_for_run, prepare_for_trials, trial_conditions
-from pipeline.frontend.loss_weighting import DataLossTest
+from pipeline.frontend.loss.weighting import DataLossTest
 from pipeline.loading.batch_source import Order
 from pipeline.loading.collate import Collate
 from pipeline.loading.counting import Count

@@ -16,8 +16,8 @@ from pipeline.core.agreement import decode_inner_record, encode_record
 from pipeline.core.log import get_logger, logging_rank
 from pipeline.errors import PeerLost, UserError
 from pipeline.export.model_files import ModelFiles
-from pipeline.frontend.loss_mean import Finding, Mean
-from pipeline.frontend.loss_weighting import log_replicas_as_in_ddp
+from pipeline.frontend.loss.mean import Finding, Mean
+from pipeline.frontend.loss.weighting import log_replicas_as_in_ddp
 from pipeline.frontend.options import resolve_options
 from pipeline.frontend.start import describe_batch
 from pipeline.hf_trainer.batches import ROWS_REMEDY, Batch, Step, microbatch

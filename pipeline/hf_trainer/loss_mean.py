@@ -1,4 +1,4 @@
-"""The test of a Trainer's loss (`frontend/loss_mean.py`), which depends on `num_items_in_batch` and its state."""
+"""The test of a Trainer's loss (`frontend/loss/mean.py`), which depends on `num_items_in_batch` and its state."""
 
 import math
 from collections.abc import Callable, Iterator, Mapping
@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
-from pipeline.frontend.loss_mean import (
+from pipeline.frontend.loss.mean import (
     COMPARED_SAMPLES,
     FLOAT32_TOLERANCE,
     Finding,
@@ -23,7 +23,7 @@ from pipeline.frontend.loss_mean import (
     difference,
     is_stock_model,
 )
-from pipeline.frontend.loss_trace import CONSTANT, GIVEN_COUNT
+from pipeline.frontend.loss.trace import CONSTANT, GIVEN_COUNT
 from pipeline.hf_trainer.batches import Batch, microbatch
 from pipeline.hf_trainer.loss import TrainerLoss
 from pipeline.loading.counting import Count, LabelCount, checked_count, choose_count

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from pipeline.core.agreement import decode_inner_record, encode_record
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
-from pipeline.frontend.loss_mean import Mean
+from pipeline.frontend.loss.mean import Mean
 from pipeline.hf_trainer.batches import Division, Part, Shares, Step, Total, shares
 from pipeline.hf_trainer.differing_data import COPIES, DATA_DIFFER, FirstSamples, TrainingData, Verdict, judge
 from pipeline.hf_trainer.exchange import COPIED_ELEMENTS, digest

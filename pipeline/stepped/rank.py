@@ -21,7 +21,7 @@ from pipeline.frontend.cut import cut_for_run
 from pipeline.frontend.generation import Call, Generation
 from pipeline.frontend.initial_weights import share_initial_weights
 from pipeline.frontend.kept_weights import KeptWeights
-from pipeline.frontend.loss_weighting import DataLossTest
+from pipeline.frontend.loss.weighting import DataLossTest
 from pipeline.frontend.own_module import redirect_dispatch_hooks
 from pipeline.frontend.result import Result
 from pipeline.loading.user_batches import UserData

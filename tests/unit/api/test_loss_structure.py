@@ -7,7 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from pipeline.frontend.loss_mean import Mean, MeanTest, Sampled
+from pipeline.frontend.loss.mean import Mean, MeanTest, Sampled
 from pipeline.loading.counting import LabelCount
 from pipeline.models.replay.batch import default_loss
 from pipeline.models.replay.trial import ON_CPU

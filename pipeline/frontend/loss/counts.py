@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from pipeline.frontend.loss_trace import CROSS_ENTROPY, ENTRY, LAYER, Node, nodes_in
+from pipeline.frontend.loss.trace import CROSS_ENTROPY, ENTRY, LAYER, Node, nodes_in
 from pipeline.loading.counting import LabelCount
 from pipeline.models.labels import IGNORE_INDEX
 

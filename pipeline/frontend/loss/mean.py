@@ -1,6 +1,6 @@
 """Find out what a loss is a mean of, which decides whether a batch may be split, and how its parts are weighted.
 
-A batch is split only if the loss's operators show that this is right (`loss_structure.py`), and its values agree. For a
+A batch is split only if the loss's operators show that this is right (`structure.py`), and its values agree. For a
 known library's loss, the values suffice. They also give the weighting of a loss whose batches stay whole.
 
 The loss of a few samples is compared with the weighted losses of two parts of them, once for each candidate. The
@@ -32,8 +32,8 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from pipeline.core.log import get_logger
-from pipeline.frontend.loss_structure import SIZES, Structure, Term, structure_of
-from pipeline.frontend.loss_trace import LossTrace, Node
+from pipeline.frontend.loss.structure import SIZES, Structure, Term, structure_of
+from pipeline.frontend.loss.trace import LossTrace, Node
 from pipeline.loading.columns import transformers_model
 from pipeline.loading.counting import LabelCount
 from pipeline.models.global_rng import kept_generators, seeded

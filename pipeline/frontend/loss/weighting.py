@@ -1,4 +1,4 @@
-"""The test of the loss (`loss_mean.py`) under `fit`, `Pipeline` and the scripts: its samples, and what follows from it.
+"""The test of the loss (`mean.py`) under `fit`, `Pipeline` and the scripts: its samples, and what follows from it.
 
 The leader runs the test at start-up, and every rank applies the leader's finding, so unlike devices cannot disagree.
 """
@@ -12,7 +12,7 @@ from typing import Any, override
 
 from pipeline.core.host_data import is_host_data
 from pipeline.core.log import get_logger
-from pipeline.frontend.loss_mean import COMPARED_SAMPLES, Finding, Mean, MeanTest, Sampled, Setting, is_stock_model
+from pipeline.frontend.loss.mean import COMPARED_SAMPLES, Finding, Mean, MeanTest, Sampled, Setting, is_stock_model
 from pipeline.loading.batch_source import BatchSource
 from pipeline.loading.counting import LabelCount
 from pipeline.loading.pairs import same_values

@@ -1,6 +1,6 @@
 """Decide from a loss's operators, not from its values, whether a batch may be split.
 
-The loss is traced on two and on three samples (`loss_trace.py`). The axis whose size differs is that of the samples.
+The loss is traced on two and on three samples (`trace.py`). The axis whose size differs is that of the samples.
 From the batch's entries and the last layers' outputs on, each tensor is one of:
 
     a constant    no sample affects it
@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 import torch
 
-from pipeline.frontend.loss_counts import CannotReplay, count_of, vanishes
-from pipeline.frontend.loss_trace import CONSTANT, CROSS_ENTROPY, ENTRY, GIVEN_COUNT, LAYER, WRITE, Node, nodes_in
+from pipeline.frontend.loss.counts import CannotReplay, count_of, vanishes
+from pipeline.frontend.loss.trace import CONSTANT, CROSS_ENTROPY, ENTRY, GIVEN_COUNT, LAYER, WRITE, Node, nodes_in
 from pipeline.loading.counting import LabelCount
 
 SIZES = (2, 3)  # the samples in the two traces
