@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, override
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 from transformers import BertConfig
 from transformers.activations import ACT2FN
@@ -32,6 +33,7 @@ hf_bert: Any = modeling_bert  # only partly typed, and differently in each versi
 
 TIES = {"cls.predictions.decoder.weight": "bert.embeddings.word_embeddings.weight"}
 ATTENTION = ("sdpa", "eager")
+VOCABULARY_MULTIPLE = 64  # the fastest kernels of tensor cores need aligned rows, and 30,522 is twice an odd number
 # fields that may differ from the config of loaded weights
 TUNABLE_FIELDS = ("hidden_dropout_prob", "attention_probs_dropout_prob", "initializer_range", "pad_token_id")
 
@@ -179,8 +181,23 @@ class Head(nn.Module):
         if self.predictions is not None and self.predictions < hidden.shape[1]:
             positions = first_positions(mask >= PREDICTED, self.predictions)
             hidden = hidden.gather(1, positions[:, :, None].expand(-1, -1, hidden.shape[2]))
-        scores, sentence = self.cls(hidden, pooled)
-        return scores, sentence
+        if not hidden.is_cuda:
+            scores, sentence = self.cls(hidden, pooled)
+            return scores, sentence
+        scores = padded_linear(self.cls.predictions.transform(hidden), self.cls.predictions.decoder)
+        if self.predictions is None:  # a user's loss may take any view of the scores
+            scores = scores.contiguous()
+        return scores, self.cls.seq_relationship(pooled)
+
+
+def padded_linear(hidden: Tensor, decoder: nn.Linear) -> Tensor:
+    """Return `decoder(hidden)`, as a view of a product whose width is a multiple of `VOCABULARY_MULTIPLE`."""
+    padding = -decoder.out_features % VOCABULARY_MULTIPLE
+    if not padding:
+        return F.linear(hidden, decoder.weight, decoder.bias)
+    weight = F.pad(decoder.weight, (0, 0, 0, padding))
+    bias = F.pad(decoder.bias, (0, padding))
+    return F.linear(hidden, weight, bias)[..., : decoder.out_features]
 
 
 def _build(kind: type[nn.Module], config: Any, *options: Any) -> nn.Module:

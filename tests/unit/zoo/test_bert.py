@@ -15,7 +15,7 @@ from pipeline.models import LayeredModel, build_whole
 from pipeline.models.layered import as_tuple, build_blocks, full_state
 from pipeline.models.profiler import profile_blocks
 from pipeline.zoo import make_model
-from pipeline.zoo.bert import TIES, configured, reference_cut, transformers_config
+from pipeline.zoo.bert import TIES, configured, padded_linear, reference_cut, transformers_config
 from pipeline.zoo.bert_config import NAMED, BertShape, read_shape
 from tests.helpers.blocks import load_full_state, named_parameters
 
@@ -216,3 +216,15 @@ def test_the_equal_layers_are_timed_once() -> None:
     assert [layer.name for layer in layers] == [f"layer.{index}" for index in range(4)]
     assert len({replace(layer, name="") for layer in layers}) == 1
     assert len({cost.forward_s for cost in (embeddings, layers[0], head)}) == 3
+
+
+@pytest.mark.parametrize(("vocabulary", "width"), [(70, 128), (64, 64)])
+def test_the_padded_product_is_aligned_and_gives_the_values_and_gradients_of_a_linear_layer(vocabulary, width):
+    decoder = torch.nn.Linear(8, vocabulary)
+    hidden = torch.randn(2, 3, 8, requires_grad=True)
+    upstream = torch.randn(2, 3, vocabulary)
+    results = []
+    for scores in (padded_linear(hidden, decoder), decoder(hidden)):
+        results.append((scores, *torch.autograd.grad(scores, [hidden, *decoder.parameters()], upstream)))
+    torch.testing.assert_close(*results)
+    assert results[0][0].stride(1) == width
