@@ -145,6 +145,7 @@ FLAGS = tuple(
 _BUILT_IN_ONLY = (  # options that describe the scripts' models and data sets
     *("model", "bert_config", "sequence_length", "norm", "dropout", "memory_efficient", "pooling", "untied", "vocab"),
     *("preset", "dataset", "data", "image_size", "test_io", "top_k", "loss", "emulate", "emulate_blocks"),
+    "auto_compile",
     *(flag.field for config in (ImageConfig, WeightAverageConfig) for flag in flags_of(config)),
 )
 FIT_FLAGS = tuple(flag for flag in FLAGS if flag.field not in _BUILT_IN_ONLY)

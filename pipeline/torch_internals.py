@@ -55,6 +55,7 @@ __all__ = [
     "has_kernel",
     "has_saved_tensors_hooks",
     "has_storage",
+    "import_aot_config",
     "import_dynamo",
     "is_alias_of",
     "is_caching_parametrisations",
@@ -247,6 +248,11 @@ def preserving_versions(tensors: Iterable[Tensor]) -> AbstractContextManager[obj
 def import_dynamo() -> Any:
     """Import and return TorchDynamo, which takes as long as importing torch."""
     return import_module("torch._dynamo")
+
+
+def import_aot_config() -> Any:
+    """Import and return the configuration of AOTAutograd, which splits compiled code into forward and backward."""
+    return import_module("torch._functorch.config")
 
 
 def compiled_frames() -> int:

@@ -31,6 +31,7 @@ checkpoint-every: 30m
 # For speed.
 device: cuda
 amp: auto
+auto-compile: true
 extra-in-flight: 2
 predict-weights: true
 overlap-sync: true

@@ -29,6 +29,7 @@ checkpoint-every: 30m
 # For speed.
 device: cuda
 amp: auto
+auto-compile: true
 channels-last: true
 fast-decode: true
 extra-in-flight: 2

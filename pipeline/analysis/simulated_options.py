@@ -28,7 +28,7 @@ WITHOUT_EFFECT_ON_TIME = (
 OF_THE_BLOCKS = (
     *("bert_config", "sequence_length", "norm", "dropout", "memory_efficient", "pooling", "image_size"),
     *("train_crop_size", "loss", "batchnorm", "amp", "tf32", "cudnn_benchmark", "chunked_loss", "channels_last"),
-    *("compile", "optimizer", "warmup_strategy"),
+    *("compile", "auto_compile", "optimizer", "warmup_strategy"),
 )
 
 

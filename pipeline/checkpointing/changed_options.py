@@ -18,6 +18,7 @@ _WITHOUT_EFFECT = (
     *("hetero", "emulate", "emulate_blocks"),
     *("top_k", "val_labels", "val_crop_size", "val_resize_size"),
     *("recompute", "memory_efficient", "chunked_loss", "compile", "channels_last", "cudnn_benchmark", "cuda_graphs"),
+    "auto_compile",
     *("heartbeat_timeout", "min_replicas", "consensus_every", "check_staleness", "replica_transport"),
     *("server_balance", "server_replicas", "slice_bytes"),
 )

@@ -149,6 +149,8 @@ ADDED_SETTINGS: Mapping[str, Any] = MappingProxyType(
         "typed": [],
         # Absent from release bf364c9d as well.
         "cuda_graphs": "off",
+        # Absent from release 60798493 as well.
+        "auto_compile": False,
     }
 )
 

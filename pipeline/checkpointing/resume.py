@@ -71,6 +71,8 @@ MAY_CHANGE: Mapping[tuple[str, ...], str] = MappingProxyType(  # fields -> the e
         "`--learning-rate`, `--momentum` and `--momentum-order` keep the checkpoint's value unless you set them",
         ("norm_rule",): "unless you set it, a run that was started with the exact rule keeps it",
         ("predict_weights",): "unless you pass the flag or its negation, a run keeps the checkpoint's choice",
+        ("auto_compile",): "under a preset, a run compiles if the checkpoint's run did, unless you pass this flag, "
+        "`--compile` or `--no-compile`",
         ("amp",): "only fp16 has a loss scale: it is dropped otherwise, and reinitialised if none is stored",
         (
             "sync",
@@ -115,6 +117,7 @@ KEPT: Mapping[str, Kept] = MappingProxyType(
         "microbatches": Kept(),
         "predict_weights": Kept(_is_stale_alike, over_preset=True),
         "overlap_sync": Kept(lambda _, stored: chosen(stored.get) == "preduce", over_preset=True),
+        "auto_compile": Kept(over_preset=True),  # only under a preset that sets it
         "norm_rule": Kept(lambda _, stored: stored["norm_rule"] == "exact"),
         "shuffle": Kept(),
         "every_sample": Kept(),

@@ -21,7 +21,7 @@ ALL_REDUCE_OPTIONS = "all-reduce options"  # key under which any job whose repli
 OPTIONS_OF_HOST = (
     *("data", "vocab", "bert_config", "val_labels", "preset", "workers"),
     *("device", "tf32", "cudnn_benchmark", "profile", "no_memory_check", "no_shared_memory", "hetero"),
-    "cuda_graphs",
+    *("cuda_graphs", "auto_compile"),
     *("timeout", "grace", "no_encryption", "require_encryption"),
     *("checkpoint_every", "snapshot_every", "keep", "keep_every", "stay_split"),
     *("name", "runs", "metrics", "report_to", "out", "no_plots", "trace", "trace_steps"),

@@ -206,6 +206,11 @@ RECOMPILE_LIMIT = Patch(
     "config.recompile_limit",
     "Blocks of one class share the compiler's limit, beyond which they would silently run uncompiled.",
 )
+EARLY_BACKWARD = Patch(
+    "torch",
+    "config.force_non_lazy_backward_lowering",
+    "A backward that fails to compile must fail in the forward, where `--auto-compile` can still run eager code.",
+)
 GLOBAL_OPTIMIZER_HOOKS = Patch(
     "torch",
     "optimizer._global_optimizer_pre_hooks optimizer._global_optimizer_post_hooks",

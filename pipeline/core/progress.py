@@ -18,6 +18,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from contextvars import copy_context
 from typing import Protocol, runtime_checkable
 
 from pipeline.core.startup import report_progress
@@ -218,6 +219,27 @@ class SlowPasses:
             report_progress()
 
 
+@contextmanager
+def reporting_progress(timeout_s: float, *, at_most_s: float) -> Iterator[None]:
+    """Keep the other ranks from timing out while the body does work that cannot report its own pieces."""
+    began = time.monotonic()
+    reported_at = began
+    context = copy_context()  # holds the start-up phase
+
+    def report() -> None:
+        nonlocal reported_at
+        now = time.monotonic()
+        if reported_at + poll_interval_s(timeout_s) <= now <= began + at_most_s:
+            reported_at = now
+            context.run(report_progress)
+
+    TICKER.add(report)
+    try:
+        yield
+    finally:
+        TICKER.remove(report)
+
+
 _in_users_code: set[int] = set()  # IDs of the threads inside `running_users_code`
 
 
@@ -228,22 +250,11 @@ def running_users_code(timeout_s: float) -> Iterator[None]:
     if thread in _in_users_code:
         yield
         return
-    began = time.monotonic()
-    reported_at = began
-
-    def report() -> None:
-        nonlocal reported_at
-        now = time.monotonic()
-        if reported_at + poll_interval_s(timeout_s) <= now <= began + USERS_CODE_TIMEOUTS * timeout_s:
-            reported_at = now
-            report_progress()
-
     _in_users_code.add(thread)
-    TICKER.add(report)
     try:
-        yield
+        with reporting_progress(timeout_s, at_most_s=USERS_CODE_TIMEOUTS * timeout_s):
+            yield
     finally:
-        TICKER.remove(report)
         _in_users_code.remove(thread)
 
 

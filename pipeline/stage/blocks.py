@@ -31,9 +31,11 @@ class StageOptions:
     """How a stage computes.
 
     Attributes:
+        name: what the log calls the stage.
         amp: the autocast dtype, or None for full precision.
         loss_scale: the initial loss scale under float16; it doubles after `loss_scale_growth` updates without overflow.
         recompute: store only the inputs of layers, and repeat each layer's forward in its backward.
+        auto_compile: run compiled what a trial has tested, until it fails (`auto_compile.py`).
         deferred_batchnorm: compute running statistics over whole batches.
         decay_norm_and_bias: whether weight decay applies to one-dimensional parameters.
         max_norm: the gradient norm to clip to.
@@ -43,6 +45,7 @@ class StageOptions:
         graphs: None if all passes run eagerly.
     """
 
+    name: str = "the stage"
     seed: int = 0
     pipeline: int = 0
     amp: torch.dtype | None = None
@@ -51,6 +54,7 @@ class StageOptions:
     recompute: bool = False
     channels_last: bool = False
     compile: bool = False
+    auto_compile: bool = False
     compile_backend: str | Callable[..., Any] = "inductor"
     deferred_batchnorm: bool = False
     decay_norm_and_bias: bool = True

@@ -12,6 +12,7 @@ from pipeline.models.boundary import Call
 from pipeline.models.criterion import Criterion, LossCall
 from pipeline.models.replay.blocks import Segment
 from pipeline.models.replay.intercept import Unit, UnitSeeds
+from pipeline.stage.auto_compile import Choices, training_forward
 from pipeline.stage.blocks import BlockModule
 from pipeline.stage.recompute import ForwardState, Layer, LayerRecomputation
 from pipeline.stage.split_backward import WeightGradients
@@ -34,6 +35,7 @@ class InFlight:
     seeds: UnitSeeds | None = None  # the seeds that a cut model's forward used
     rewind: Callable[[], None] | None = None  # restores the state that its forward saw, to recompute it
     recomputation: LayerRecomputation | None = None  # recomputes the layers of its forward
+    compiled: Choices = field(default_factory=dict)  # the blocks that its forward ran compiled, under --auto-compile
 
 
 @dataclass
@@ -70,7 +72,8 @@ class Chunk:
             entry.recomputation.close()
         self.recomputation = entry.recomputation = LayerRecomputation(device) if self.layers else None
         try:
-            yield
+            with training_forward(entry.compiled):
+                yield
         finally:
             self.recomputation = None
             if entry.recomputation is not None:

@@ -26,6 +26,7 @@ from pipeline.models.python_state import Reachable
 from pipeline.models.quantised import is_packed
 from pipeline.models.replay.blocks import fused, instance_of, layers_of
 from pipeline.schedules.program import MAX_KEPT_BY_LAYER
+from pipeline.stage.auto_compile import AutoCompiler
 from pipeline.stage.blocks import BlockModule, StageOptions, prepare
 from pipeline.stage.chunk import Chunk
 from pipeline.stage.compiled import CompiledBlock
@@ -80,8 +81,15 @@ class Stage:
         self._undo = ExitStack()
         if instance is not None and instance.recipe.in_place:
             instance.recipe.cleanup.callback(self.close)
+        self.auto_compiler: AutoCompiler | None = None
+        compile_block: Callable[[Any], Any] | None = None
+        if options.compile:
+            compile_block = partial(CompiledBlock, backend=options.compile_backend, exhausted=set())
+        elif options.auto_compile:
+            self.auto_compiler = AutoCompiler(backend=options.compile_backend, who=options.name)
+            compile_block = self.auto_compiler.wrap
         for chunk in chunks:
-            self._prepare(chunk)
+            self._prepare(chunk, compile_block)
         self.train(True)  # from_pretrained gives eval mode; and a module's own `train` may freeze parameters
 
         loans = borrow(self.modules, borrowed, private=instance is None)
@@ -180,15 +188,14 @@ class Stage:
         thawing = (ref for ref in parameter_refs(self.modules if anywhere else layers) if not is_packed(*ref[1]))
         return {name for name, _, _ in thawing if owners.get(name, name) not in fixed}
 
-    def _prepare(self, chunk: Chunk) -> None:
+    def _prepare(self, chunk: Chunk, compile_block: Callable[[Any], Any] | None) -> None:
         """Apply the options to the chunk's blocks, and build their callables."""
         options = self.options
         for block in chunk.blocks:
             prepare(block.module, options, self._undo)
-        wrap: Callable[[Any], Any] = lambda module: module  # noqa: E731
-        if options.compile:
-            wrap = partial(CompiledBlock, backend=options.compile_backend)
-            chunk.loss = None if chunk.criterion is None else compiled_loss(chunk.criterion, wrap)
+        wrap = compile_block or (lambda module: module)
+        if compile_block is not None and chunk.criterion is not None:
+            chunk.loss = compiled_loss(chunk.criterion, compile_block)
         chunk.segment = fused([block.module for block in chunk.blocks], wrap)
         chunk.steps = [
             (block.index, caller(block.module, sequential=block.sequential, function=wrap(block.module)))

@@ -42,6 +42,7 @@ class Decided(TypedDict, total=False):
     # The precision and the kernels.
     amp: str
     cuda_graphs: str
+    auto_compile: bool
 
     # What the worker loads and saves.
     resume: str | None

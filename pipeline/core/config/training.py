@@ -297,7 +297,13 @@ class ComputeConfig(Config):
         const="on",
     )
     channels_last: bool = flag(False, "use the channels-last memory format", tasks=("resnet",))
-    compile: bool = flag(False, "compile every stage with torch.compile")
+    compile: bool = flag(False, "compile every stage with torch.compile", replaces=("auto_compile",))
+    auto_compile: bool = flag(
+        False,
+        "compile a built-in model's training passes, but run uncompiled on any worker where that fails; set by a "
+        "preset, it applies only to GPUs, and to runs of at least 1,000 updates",
+        replaces=("compile",),
+    )
     cuda_graphs: str = flag(
         "off",
         "replay each forward and backward pass as a CUDA graph, which takes the host a fraction of the time to launch; "

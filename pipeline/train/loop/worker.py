@@ -70,8 +70,10 @@ from pipeline.stage.update_pace import update_pace
 from pipeline.sync.model_averaging.adpsgd import AdPsgd
 from pipeline.sync.model_averaging.partial_reduce import PartialReduce
 from pipeline.sync.registry import ALLREDUCE, SERVED
+from pipeline.train.checks.compiled import check_compiled
 from pipeline.train.checks.precision import check_16_bit_updates
 from pipeline.train.checks.sections import check_sections
+from pipeline.train.choices.compile import is_meant_for
 from pipeline.train.choices.layout_costs import uses_graphs
 from pipeline.train.emulated import emulated_device
 from pipeline.train.evaluation.evaluator import Evaluator
@@ -431,6 +433,7 @@ class Worker(ABC):
         collectives = self.collectives
         world = self.world
         self.stage = self._make_stage()
+        check_compiled(self.stage, plan, task, world)
         world.barrier("building the stages")
         if world.num_pipelines > 1 and (plan.unequal or not collectives.is_elastic):
             held_sections = plan.sections().held_by(world.pipeline, world.stage)
@@ -521,12 +524,14 @@ class Worker(ABC):
             graphs = GraphOptions(microbatches=self.plan.microbatches, waiter=device_waiter(self.world))
         backend = self._programs_backend()
         options = StageOptions(
+            name=f"stage {self.world.stage} of pipeline {self.world.pipeline}",
             seed=settings.seed,
             pipeline=self.world.pipeline,
             amp=AMP[settings.amp],
             recompute=settings.recompute,
             channels_last=settings.channels_last,
             compile=settings.compile or backend is not None,
+            auto_compile=settings.auto_compile and is_meant_for(settings, self.world),
             compile_backend=backend or "inductor",
             deferred_batchnorm=settings.batchnorm == "deferred",
             decay_norm_and_bias=not settings.no_decay_norm_bias,

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from pipeline.stage.compiled import MAX_FIXED_COMPILATIONS, STEADY_CALLS, CompiledBlock
+from pipeline.stage.compiled import MAX_DYNAMIC_COMPILATIONS, MAX_FIXED_COMPILATIONS, STEADY_CALLS, CompiledBlock
 from tests.conftest import thorough
 
 pytestmark = thorough
@@ -63,3 +63,36 @@ def test_a_number_that_keeps_changing_ends_the_compilation_of_fixed_code():
     for step in range(20):
         torch.testing.assert_close(block(torch.ones(3, 4), step + 0.5), layer(torch.ones(3, 4), step + 0.5))
     assert torch._dynamo.utils.counters["stats"]["unique_graphs"] - before <= MAX_FIXED_COMPILATIONS + 2
+
+
+class Scheduled(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.step = 0
+        self.dropout = nn.Dropout(0.0)
+
+    def forward(self, hidden):
+        return self.dropout(hidden) * self.step
+
+
+@pytest.mark.parametrize("changed", ["an integer", "the rate of dropout"])
+def test_a_number_that_dynamic_code_is_fixed_to_ends_the_compilations_of_all_blocks_of_its_class(backend, changed):
+    layers = [Scheduled() for _ in range(3)]
+    exhausted = set()
+    blocks = [CompiledBlock(layer, backend=backend, exhausted=exhausted) for layer in layers]
+
+    def run(step):
+        for layer, block in zip(layers, blocks, strict=True):
+            layer.step, layer.dropout.p = (step, 0.0) if changed == "an integer" else (1, step / 100)
+            torch.manual_seed(step)
+            found = block(torch.ones(3, 4))
+            torch.manual_seed(step)
+            torch.testing.assert_close(found, layer(torch.ones(3, 4)))
+
+    for step in range(2, 40):
+        run(step)
+    # The second block is the first to need dynamic code, so one compilation does not count against the first block.
+    assert len(backend.graphs) == MAX_FIXED_COMPILATIONS + MAX_DYNAMIC_COMPILATIONS + 1
+    backend.calls.clear()
+    run(2)
+    assert backend.calls == ["fixed"] * 3  # the code that exists is still used
