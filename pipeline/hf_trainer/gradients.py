@@ -13,6 +13,7 @@ from types import FrameType
 from typing import Any
 
 from torch import Tensor, nn
+from transformers import TrainerCallback
 
 from pipeline.core import patches
 from pipeline.errors import UserError
@@ -58,13 +59,15 @@ class UpdateGradients:
         self._kept = gradients
 
     @contextmanager
-    def showing(self) -> Iterator[None]:
-        """Let the body read the kept gradients, which Trainer's loop clears later; reading a missing one raises."""
+    def showing(self, callbacks: Sequence[Any]) -> Iterator[None]:
+        """Let callbacks read the kept gradients, which Trainer's loop clears later; reading a missing one raises."""
         why = self._why_missing()
         if why is not None:
             with refusing_reads(self._loop.model, "a callback's on_optimizer_step", why):
                 yield
             return
+        if any(type(callback).on_optimizer_step is not TrainerCallback.on_optimizer_step for callback in callbacks):
+            self._kept = [(parameter, _safe_to_keep(gradient)) for parameter, gradient in self._kept]
         with replaced(self, _shown=self._kept):
             self._kept = ()
             self.attach()
@@ -74,6 +77,11 @@ class UpdateGradients:
         """Give the parameters the gradients that are being shown, if any."""
         for parameter, gradient in self._shown:
             parameter.grad = gradient
+
+
+def _safe_to_keep(gradient: Tensor | None) -> Tensor | None:
+    """Return a copy of a view, since the next update overwrites the buckets and the buffers of CUDA graphs."""
+    return gradient if gradient is None or gradient._base is None else gradient.clone()
 
 
 @contextmanager

@@ -242,7 +242,7 @@ class Training:
                 return after_batch(*more, **named)
 
         def on_optimizer_step(*more: Any, **named: Any) -> Any:
-            with self._jobs.running.gradients.showing():
+            with self._jobs.running.gradients.showing(handler.callbacks):
                 return after_update(*more, **named)
 
         with (

@@ -10,6 +10,7 @@ gradient of None, so that the optimiser skips it. A section's last bucket ends w
 
 A gradient moves into its bucket as soon as it exists, and later backwards accumulate there, as with DDP's
 `gradient_as_bucket_view`. So the buckets take the place of the gradients, and cost no further copy of the weights.
+A gradient that a user's hook may keep stays where it is instead, and the mean is copied into it, as by DDP's default.
 """
 
 import weakref
@@ -145,6 +146,7 @@ class GradientReducer:
         if len(self._location) == len(weights.slots):
             weights.gradient_buffers = [self._view(index) for index in range(len(weights.slots))]
         self._unused: list[int] = []  # slots without a gradient on this replica, in the update under way
+        self._hooked: set[int] = set()  # slots whose gradients stay outside the buckets, in that update
         self._open = False
         self._started = 0
         self.updates_without_overlap = 0
@@ -239,7 +241,9 @@ class GradientReducer:
                 f"{self._weights.slots[index].name} received a second gradient in one backward pass, after its "
                 "all-reduce began; with activation checkpointing, pass use_reentrant=False to torch.utils.checkpoint"
             )
-        if self._all_reduces and gradient is not None and not gradient.is_sparse:
+        if self._weights.has_users_post_hook(index):
+            self._hooked.add(index)
+        if self._all_reduces and gradient is not None and not gradient.is_sparse and index not in self._hooked:
             leaf.grad = self._fill(index, gradient)
         elif self._open:
             self._fill(index, gradient)
@@ -310,7 +314,9 @@ class GradientReducer:
             if entry.watch is not None:
                 entry.watch.after(entry.buffer)
         for index in self._location:
-            self._weights.gradients[index] = self._view(index)
+            own = self._weights.gradients[index] if index in self._hooked else None
+            self._weights.gradients[index] = self._view(index) if own is None else own.copy_(self._view(index))
+        self._hooked.clear()
         if self._unused:  # if this replica used all parameters, the host need not wait for the device to read the flags
             used = {
                 index: flag for flags, slots in self._flags for index, flag in zip(slots, flags.tolist(), strict=True)

@@ -18,7 +18,7 @@ from pipeline.stage.optim.bound import BoundOptimizer, OptimizerBinder
 from pipeline.stage.optim.float32_step import ParameterUpdate, step_in_float32, steps_in_float32
 from pipeline.stage.optim.loss_scaler import LossScaler
 from pipeline.stage.optim.state import reset, state_keys
-from pipeline.stage.optim.trial_step import has_post_hook, optimizer_obstacle
+from pipeline.stage.optim.trial_step import has_post_hook, may_keep_gradients, optimizer_obstacle
 from pipeline.stage.rng import SeededCaller, generators_of
 from pipeline.stage.stored_state import StoredState
 from pipeline.stage.tied_weights import TiedWeights
@@ -271,6 +271,8 @@ class Updater:
         """
         self._check_still_frozen()
         self._tied.complete_gradients()
+        if may_keep_gradients(self.optimizer, is_built_in=self.user_optimizer is None):
+            self._copy_reused_gradients()
         self.make_writable()
         with nullcontext() if self.last_step_reason is None else self._last_step.recording():
             if self.user_optimizer is None:
@@ -282,6 +284,17 @@ class Updater:
         self._forget_gradients()
         self._state.commit_statistics()
         self.updates += 1
+
+    def _copy_reused_gradients(self) -> None:
+        """Replace the gradients whose memory a later update will use again by copies.
+
+        These are the views of a bucket or of a CUDA graph's buffer, and tied gradients, which may lie in a message.
+        """
+        gradients = self._weights.all_gradients()
+        tied_slots = self._tied.lent | self._tied.local
+        for slot, gradient in enumerate(gradients):
+            if gradient is not None and (gradient._base is not None or slot in tied_slots):
+                gradients[slot] = gradient.clone()
 
     def abandon_update(self) -> None:
         """Discard the gradients so far, in place of an update."""

@@ -18,6 +18,7 @@ An update whose gradients are still arriving is applied to each leaf when a forw
 """
 
 import math
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -179,6 +180,7 @@ class Weights:
         self.gradient_buffers: Sequence[Tensor] | None = None
         self._empty = True  # whether all gradients are None
         self._hooks: list[tuple[nn.Parameter, RemovableHandle]] = []
+        self._hook_counts = Counter[int]()  # by slot
 
     def on_gradient(self, slot: int, hook: Callable[[Tensor], None]) -> None:
         """Call `hook(parameter)` whenever a backward has added to a slot's gradient, after the model's own hooks."""
@@ -187,10 +189,15 @@ class Weights:
         parameter.requires_grad_()  # autograd refuses a hook on a frozen leaf
         self._hooks.append((parameter, parameter.register_post_accumulate_grad_hook(hook)))  # type: ignore[no-untyped-call]
         parameter.requires_grad_(trained)
+        self._hook_counts[slot] += 1
 
     def has_users_hooks(self) -> bool:
         """Return whether a parameter has a gradient hook other than those of `on_gradient`."""
         return sum(len(table) for parameter in self.parameters for table in hook_tables(parameter)) > len(self._hooks)
+
+    def has_users_post_hook(self, slot: int) -> bool:
+        """Return whether a hook other than those of `on_gradient` sees a slot's accumulated gradient."""
+        return len(self.parameters[slot]._post_accumulate_grad_hooks or ()) > self._hook_counts[slot]
 
     def accept_changes(self) -> None:
         """Take over the changes that the user's code has made to the parameters since the last step.
@@ -210,6 +217,7 @@ class Weights:
         """Leave the newest version in the modules, without the hooks of `on_gradient` and without gradients."""
         while self._hooks:
             self._hooks.pop()[1].remove()
+        self._hook_counts.clear()
         for parameter in self.parameters:
             parameter.grad = None
         self._install(self._newest)

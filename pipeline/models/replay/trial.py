@@ -1,5 +1,6 @@
 """Trial forwards at start-up, which hold one unit's weights and inner activations at a time and leave no trace."""
 
+import re
 import threading
 import traceback
 from collections.abc import Callable, Iterator
@@ -29,7 +30,9 @@ CPU = torch.device("cpu")
 _LIBRARIES = (str(Path(torch.__file__).parent), str(Path(__file__).parents[2]))
 _COLLECTIVES = """
     allreduce allreduce_coalesced allgather _allgather_base allgather_into_tensor_coalesced alltoall alltoall_base
-    barrier broadcast gather reduce reduce_scatter _reduce_scatter_base scatter
+    barrier broadcast gather reduce reduce_scatter _reduce_scatter_base scatter all_gather_single
+    all_gather_single_coalesced all_to_all_single gather_single reduce_scatter_single reduce_scatter_single_coalesced
+    reduce_scatter_tensor_coalesced
 """.split()  # noqa: SIM905
 
 
@@ -148,7 +151,7 @@ def without_collectives(in_stages: bool) -> AbstractContextManager[None]:
     """Refuse this thread's collectives in a model that is to run `in_stages`, where they would hang."""
 
     def refuse(_: dist.ProcessGroup, name: str) -> None:
-        raise collective_in_stages(name.strip("_").replace("all", "all_", 1))
+        raise collective_in_stages(collective_name(name))
 
     return checking_collectives(refuse) if in_stages else nullcontext()
 
@@ -176,6 +179,15 @@ def checking_collectives(check: Callable[[dist.ProcessGroup, str], None]) -> Ite
     finally:
         for name, method in methods.items():
             setattr(group, name, method)
+
+
+def collective_name(method: str) -> str:
+    """Return how messages name a method of a process group.
+
+    >>> collective_name("allreduce"), collective_name("all_gather_single")
+    ('all_reduce', 'all_gather_single')
+    """
+    return re.sub("^all_?", "all_", method.strip("_"))
 
 
 def collective_in_stages(name: str) -> UserError:

@@ -7,7 +7,7 @@ So the object stays a normal torch optimiser: its owner may change, add or save 
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import torch
@@ -18,7 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from pipeline.core import patches
 from pipeline.errors import UserError
 from pipeline.models.tensor_subclasses import is_wrapper, map_inner
-from pipeline.stage.optim.checks import needs_closure
+from pipeline.stage.optim.checks import is_of_known_library, needs_closure, refusing_collectives
 from pipeline.stage.optim.named_state import owners_by_key
 from pipeline.stage.optim.state import STEP
 from pipeline.stage.weights import Weights
@@ -55,6 +55,7 @@ class BoundOptimizer:
     Attributes:
         refusal: why the optimiser must not step these weights, if so; the worker raises it before it trains.
         move: the state that the stages have yet to exchange, if any; the worker does so.
+        is_split: whether other ranks step other stages; the worker sets it.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class BoundOptimizer:
         self.foreign_keys = foreign_keys
         self.refusal: str | None = None
         self.move: Move | None = None
+        self.is_split = False
         self._weights = weights
         self._parameters = tuple(parameters)
         self._slot_of = {id(parameter): slot for slot, parameter in enumerate(parameters)}  # a tensor's hash is slow
@@ -140,7 +142,7 @@ class BoundOptimizer:
         """Call the optimiser's `step` once, hooks included, with the accumulated gradients on the newest weights.
 
         Raises:
-            UserError: the optimiser asks for a closure.
+            UserError: the optimiser asks for a closure, or calls a collective that start-up has not seen.
         """
         weights = self._weights
         if self.lr_factors is not None:
@@ -150,7 +152,7 @@ class BoundOptimizer:
         weights.reach()
         weights.lend_gradients()
         try:
-            with self._holding(weights.parameters), weights.stepping():
+            with self._holding(weights.parameters), weights.stepping(), self._guarded():
                 self.optimizer.step()
         except (AssertionError, RuntimeError, TypeError, ValueError) as error:
             if "closure" in str(error).lower():
@@ -159,6 +161,11 @@ class BoundOptimizer:
         for parameter in weights.parameters:
             parameter.grad = None
         weights.reclaim()  # hand-written optimisers assign to `parameter.data`
+
+    def _guarded(self) -> AbstractContextManager[None]:
+        if self.is_split and not is_of_known_library(self.optimizer):
+            return refusing_collectives(type(self.optimizer))
+        return nullcontext()
 
     @contextmanager
     def _holding(self, leaves: Sequence[Tensor]) -> Iterator[None]:

@@ -1,17 +1,21 @@
 """Check that a user's optimiser can be split over stages, and how it updates 16-bit weights."""
 
+import inspect
 import math
+import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from pipeline.core.signatures import signature_of
 from pipeline.errors import UserError, type_and_message
 from pipeline.models.global_rng import seeded
+from pipeline.models.replay.trial import checking_collectives, collective_name
 from pipeline.stage.optim.copies import copy_optimizer, without_global_hooks
 from pipeline.torch_internals import forcing_eager
 
@@ -25,10 +29,50 @@ SMALL_GRADIENT = 1e-3  # a usual magnitude, whose share of Adam's second moment 
 OVERSHOOT_WIDTH = 256  # the largest dimension of a stand-in whose size decides what state it gets
 KNOWN_LIBRARIES = ("torch.optim.", "bitsandbytes.")  # these update each parameter alone, and round to nearest
 REMEDY = "choose an optimiser that updates each parameter independently, such as AdamW"
+MUON_REMEDY = 'for Muon with AdamW, use the built-in optimizer="muon" of heturun.fit and heturun.Pipeline'
 
 
 class ProbeFailed(Exception):
     """The result is unknown: a copy of the optimiser fails on stand-ins. It may need a GPU or its real parameters."""
+
+
+class CallsCollective(UserError):
+    """The optimiser's `step` communicates with other ranks, which do not all make the same step."""
+
+
+def is_of_known_library(optimizer: Optimizer) -> bool:
+    """Whether the optimiser's class updates each parameter alone, keeps no gradient and does not communicate."""
+    return type(optimizer).__module__.startswith(KNOWN_LIBRARIES)
+
+
+@contextmanager
+def refusing_collectives(kind: type[Optimizer]) -> Iterator[None]:
+    """Raise `CallsCollective` before this class's `step` calls a collective, even if it catches the error.
+
+    Step hooks may still communicate: they are written for stages, for example to add up their gradient norms.
+    """
+    if not dist.is_initialized():
+        yield
+        return
+    step_code = getattr(inspect.unwrap(kind.step), "__code__", None)
+    refusals: list[CallsCollective] = []
+
+    def check(group: dist.ProcessGroup, method: str) -> None:
+        if group.size() > 1 and any(frame.f_code is step_code for frame, _ in traceback.walk_stack(None)):
+            refusals.append(
+                CallsCollective(
+                    f"{kind.__name__} calls the collective {collective_name(method)} in its step, but the ranks hold "
+                    f"different stages; use the optimiser's single-device form, or one stage; {MUON_REMEDY}"
+                )
+            )
+            raise refusals[0]
+
+    try:
+        with checking_collectives(check):
+            yield
+    finally:
+        if refusals:
+            raise refusals[0]
 
 
 def needs_closure(optimizer: Optimizer) -> UserError:
@@ -44,9 +88,10 @@ def check_optimizer(optimizer: object) -> None:
     name = type(optimizer).__name__
     if not isinstance(optimizer, Optimizer):
         description = f"the class {optimizer.__name__}" if isinstance(optimizer, type) else f"a {name}"
+        is_several = _holds(optimizer, Optimizer) or _holds(getattr(optimizer, "__dict__", None), Optimizer)
         raise UserError(
             f"the optimiser is {description}; expected one torch.optim.Optimizer object, as in "
-            "torch.optim.AdamW(model.parameters())"
+            "torch.optim.AdamW(model.parameters())" + (f"; {MUON_REMEDY}" if is_several else "")
         )
     arguments = list(signature_of(type(optimizer).step).parameters.values())[1:]
     required = any(
@@ -57,23 +102,23 @@ def check_optimizer(optimizer: object) -> None:
     if isinstance(optimizer, torch.optim.SparseAdam):
         raise UserError(f"{name} needs sparse gradients, and a stage makes all gradients dense; choose Adam")
     for attribute, value in vars(optimizer).items():
-        if attribute not in ("state", "param_groups") and _holds_parameters(value):
+        if attribute not in ("state", "param_groups") and _holds(value, nn.Parameter | Optimizer):
             raise UserError(
                 f"{name} holds parameters or another optimiser in `{attribute}`, outside its param_groups, where "
-                f"training cannot update them; {REMEDY}"
+                f"training cannot update them; {REMEDY}" + (f"; {MUON_REMEDY}" if _holds(value, Optimizer) else "")
             )
 
 
-def _holds_parameters(value: Any) -> bool:
+def _holds(value: Any, kind: Any) -> bool:
     if isinstance(value, Mapping):
-        return any(map(_holds_parameters, (*value, *value.values())))
+        return any(_holds(item, kind) for item in (*value, *value.values()))
     if isinstance(value, list | tuple | set):
-        return any(map(_holds_parameters, value))
-    return isinstance(value, nn.Parameter | Optimizer)
+        return any(_holds(item, kind) for item in value)
+    return isinstance(value, kind)
 
 
 def check_independent_updates(optimizer: Optimizer) -> None:
-    """Raise `UserError` if the update of one parameter depends on others, as with a global norm or step size.
+    """Raise `UserError` if the update of one parameter depends on others, as with a global norm, or on other ranks.
 
     torch's and bitsandbytes' optimisers are known. For any other, two copies step small stand-in parameters, half of
     which differ between the copies: the other half must come out the same. The caller holds the generators' lock.
@@ -81,7 +126,7 @@ def check_independent_updates(optimizer: Optimizer) -> None:
     Raises:
         ProbeFailed: the answer is unknown, since the probe fails.
     """
-    if type(optimizer).__module__.startswith(KNOWN_LIBRARIES):
+    if is_of_known_library(optimizer):
         return
     try:
         first, second = _probe_twice(optimizer, PROBE_WIDTH)
@@ -105,9 +150,9 @@ def loses_small_updates(optimizer: Optimizer, dtype: torch.dtype, device: torch.
     Raises:
         ProbeFailed: the answer is unknown, since the probe fails.
     """
-    if type(optimizer).__module__.startswith(KNOWN_LIBRARIES):
+    if is_of_known_library(optimizer):
         return True
-    with _probing():
+    with _probing(), refusing_collectives(type(optimizer)):  # only the first pipeline probes
         largest = max(_steps(optimizer, torch.float32, device, PROBE_RATE))
         return not any(_steps(optimizer, dtype, device, PROBE_RATE * torch.finfo(dtype).eps / 4 / largest))
 
@@ -180,7 +225,7 @@ def _stand_in_shape(group: Mapping[str, Any], width: int) -> list[int]:
 
 
 def _probe_twice(optimizer: Optimizer, width: int) -> tuple[list[Tensor], list[Tensor]]:
-    with _probing():
+    with refusing_collectives(type(optimizer)), _probing():
         return _probe(optimizer, 1.0, width), _probe(optimizer, -300.0, width)
 
 

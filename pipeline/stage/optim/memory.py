@@ -15,6 +15,7 @@ from pipeline.models.global_rng import kept_generators
 from pipeline.models.memory_terms import NO_SCRATCH, StepScratch
 from pipeline.models.memory_tracker import LiveBytes, stored_bytes
 from pipeline.stage.optim.base import OptimizerFactory
+from pipeline.stage.optim.checks import refusing_collectives
 from pipeline.stage.optim.copies import copy_optimizer, without_global_hooks
 from pipeline.stage.optim.float32_step import ParameterUpdate, step_in_float32, steps_in_float32
 from pipeline.torch_internals import forcing_eager, tree_leaves
@@ -109,7 +110,8 @@ def _stepped(build: Build, name: str, like: Tensor, device: torch.device, count:
     for parameter in parameters:
         parameter.grad = torch.randn_like(parameter)
     optimizer = build([(name, parameter) for parameter in parameters])
-    optimizer.step()
+    with refusing_collectives(type(optimizer)):  # the other ranks do not measure
+        optimizer.step()
     return optimizer, [*parameters]
 
 

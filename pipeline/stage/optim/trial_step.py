@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 
 from pipeline.stage.optim.adamw8bit import BLOCK
 from pipeline.stage.optim.base import step_without_hooks
+from pipeline.stage.optim.checks import is_of_known_library
 from pipeline.stage.optim.copies import global_hook_tables
 from pipeline.stage.optim.float32_step import SLICES_PER_BUCKET, needs_whole, part_of, slice_size
 from pipeline.stage.optim.rounding import DROPPED_BITS
@@ -52,6 +53,17 @@ def optimizer_obstacle(optimizer: Optimizer, *, is_built_in: bool) -> str | None
     kind = type(optimizer)
     if not is_built_in and not any(kind is getattr(torch.optim, name) for name in ELEMENTWISE):
         return f"{kind.__name__} may keep state that a copy would miss"
+    return _added_code(optimizer)
+
+
+def may_keep_gradients(optimizer: Optimizer, *, is_built_in: bool) -> bool:
+    """Return whether a step runs code that may keep a reference to a gradient, which is safe in a plain loop."""
+    is_known = is_built_in or is_of_known_library(optimizer)
+    return not is_known or _added_code(optimizer) is not None
+
+
+def _added_code(optimizer: Optimizer) -> str | None:
+    """Describe the code that the program has added to the step of an optimiser's class, if any."""
     tables: list[dict[int, Any]] = [optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks]
     tables += global_hook_tables()
     if any(map(_has_users_hook, tables)):

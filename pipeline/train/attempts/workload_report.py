@@ -141,7 +141,7 @@ def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, sp
     world = memory.world
     model, costs = _costs(settings, memory, profile)
     strategy = strategy_of(settings)
-    optimizer = memory.optimizer(settings)
+    optimizer = memory.optimizer(settings, replicas=2)
     microbatch_samples = microbatch_size(settings)
     layout = _layout(plan, len(model.blocks))
     on_gpu = world.device.type == "cuda"

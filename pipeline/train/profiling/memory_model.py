@@ -44,10 +44,11 @@ from pipeline.stage.memory_estimate import WorkerMemory, estimate_memory
 from pipeline.stage.optim.memory import Build, Named, OptimizerMemory, built_in, groups_of, measure_optimizer
 from pipeline.stage.optim.plugin import PluginOptimizer
 from pipeline.stage.optim.state import max_momenta
-from pipeline.stage.optim.trial_step import has_post_hook, optimizer_obstacle
+from pipeline.stage.optim.trial_step import has_post_hook, may_keep_gradients, optimizer_obstacle
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.sync.config import SyncConfig
 from pipeline.sync.factory import momentum_before_compression
+from pipeline.sync.registry import SYNCHRONISERS
 from pipeline.train.choices.layout_costs import strategy_of
 from pipeline.train.lr.schedules import make_optimizer_factory
 from pipeline.train.plan import AMP, Task
@@ -126,6 +127,8 @@ class MemoryModel:
             self.devices.append(DeviceMemory(name, local_bytes))
         self._is_gathered = world.size == 1
         self._optimizer: OptimizerMemory | None = None
+        self._may_keep_gradients = False
+        self._hooked_share = 0.0  # of the trained weights, those with a hook after their gradient's accumulation
         self._has_measured = False
         self.forget_sizes()
 
@@ -227,8 +230,12 @@ class MemoryModel:
             is_linear = model.recipe.head.path is None  # chunked logits stop growing
             return Sizes(self._probe.sizes(samples, is_linear=is_linear), tied_size(blocks))
 
-    def optimizer(self, settings: Settings) -> OptimizerMemory:
-        """Return the memory of the run's optimiser, as measured on stand-in parameters."""
+    def optimizer(self, settings: Settings, *, graphs: bool = False, replicas: int | None = None) -> OptimizerMemory:
+        """Return the memory of the run's optimiser, as measured on stand-ins, and of the gradients copied for users.
+
+        Args:
+            replicas: the number of pipelines, if it is not this job's.
+        """
         if momentum_before_compression(settings):
             return OptimizerMemory(num_moments(settings))
         if self._optimizer is None:
@@ -240,7 +247,19 @@ class MemoryModel:
                     groups = groups_of(self.task.optimizer.optimizer)
                 trained_bytes = _bytes(parameter for _, parameter in trained)
                 self._optimizer = measure_optimizer(groups, trained_bytes, self.world.device)
-        return self._optimizer
+                hooked = (parameter for _, parameter in trained if parameter._post_accumulate_grad_hooks)
+                self._hooked_share = _bytes(hooked) / max(1, trained_bytes)
+            own = self.own_optimizer(settings)
+            self._may_keep_gradients = own is not None and may_keep_gradients(own, is_built_in=False)
+        state, scratch = self._optimizer
+        entry = SYNCHRONISERS.get(settings.synchroniser)
+        shares_gradients = entry is None or not entry.mixes or settings.team > 1
+        has_buckets = shares_gradients and (replicas or self.world.num_pipelines) > 1
+        if has_buckets:  # a hooked gradient lies beside its bucket during the backward too
+            state += self._hooked_share
+        if self._may_keep_gradients and (has_buckets or graphs):
+            scratch = scratch._replace(of_all=scratch.of_all + 1)
+        return OptimizerMemory(state, scratch)
 
     def own_optimizer(self, settings: Settings) -> Optimizer | None:
         """Return the user's optimiser, or a plug-in's if it can be built on stand-ins; None for a built-in one."""
@@ -286,7 +305,7 @@ class MemoryModel:
 
         It counts CUDA graphs only if asked to, so that they change no other choice.
         """
-        optimizer = optimizer or self.optimizer(settings)
+        optimizer = optimizer or self.optimizer(settings, graphs=graphs)
         may_try_step = spec.predicts_weights and self._may_try_step(settings)
         if len(counts) <= 1:  # a model that trains as one block is measured as several
             counts = [len(sizes.blocks)]

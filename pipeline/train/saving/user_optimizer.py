@@ -102,6 +102,7 @@ def check_splittable(bound: BoundOptimizer | None, *, workers: int, warns: bool)
     """
     if bound is None or workers == 1:
         return
+    bound.is_split = True
     try:
         with GENERATOR_LOCK:
             check_independent_updates(bound.optimizer)

@@ -74,6 +74,31 @@ def test_an_optimiser_object_is_measured_without_being_stepped(make, state):
 
 
 @pytest.mark.parametrize(
+    ("code", "replicas", "graphs", "copies"),
+    [
+        ("torch's", 2, True, (0, 0)),
+        ("subclass", 1, False, (0, 0)),
+        ("subclass", 2, False, (0, 1)),
+        ("step hook", 1, True, (0, 1)),
+        ("gradient hook", 2, False, (0.5, 0)),
+    ],
+)
+def test_the_gradients_that_are_copied_for_a_users_code_count(code, replicas, graphs, copies):
+    model = nn.Sequential(nn.Linear(512, 512, bias=False), nn.Linear(512, 512, bias=False))
+    kind = type("Own", (torch.optim.SGD,), {}) if code == "subclass" else torch.optim.SGD
+    optimizer = kind(model.parameters())
+    if code == "step hook":
+        optimizer.register_step_pre_hook(lambda *given: None)
+    if code == "gradient hook":
+        model[0].weight.register_post_accumulate_grad_hook(lambda weight: None)
+    settings, memory = memory_of(model, PAIRS, optimizer)
+    if code == "gradient hook":  # workers that are threads train a copy
+        next(memory.task.model.skeletons[0].parameters()).register_post_accumulate_grad_hook(lambda weight: None)
+    found = memory.optimizer(settings, graphs=graphs, replicas=replicas)
+    assert (found.state, found.scratch.of_all) == copies
+
+
+@pytest.mark.parametrize(
     ("name", "dtype", "state"),
     [("adamw", torch.bfloat16, 2), ("adamw", torch.float16, 4), ("adamw8bit", torch.float32, 0.5)],
 )

@@ -3,6 +3,7 @@
 import copy
 import json
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -401,3 +402,14 @@ def test_a_plugin_that_does_not_fit_is_refused(tmp_path, name, options, message)
     (tmp_path / "own.py").write_text(PLUGINS)
     with pytest.raises(UserError, match=message):
         fit(tmp_path, Net(), f"{tmp_path}/own.py:{name}", **options)
+
+
+@pytest.mark.parametrize("form", ["list", "dict", "object", "wrapper"])
+def test_several_optimisers_are_refused_with_the_name_of_the_built_in_muon(form):
+    model = nn.Linear(2, 2)
+    pair = [torch.optim.Muon([model.weight]), torch.optim.AdamW([model.bias])]
+    wrapper = torch.optim.SGD(model.parameters())
+    wrapper.inner = pair
+    given = {"list": pair, "dict": dict(enumerate(pair)), "object": SimpleNamespace(both=pair), "wrapper": wrapper}
+    with pytest.raises(UserError, match='optimizer="muon"'):
+        heturun.fit(model, (torch.zeros(4, 2), torch.zeros(4).long()), optimizer=given[form])
