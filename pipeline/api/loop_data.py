@@ -29,6 +29,8 @@ class LoopData:
     Attributes:
         options: the options of the data set's loader processes. Unless the processes are persistent, each pass starts
             new ones, which see what the loop has changed in the data set.
+        has_rows: false if a sample that was collated alone had several rows or none. A batch may then have as many rows
+            as samples by chance.
     """
 
     data: Any
@@ -36,6 +38,7 @@ class LoopData:
     source: BatchSource
     split: Split
     options: LoaderOptions
+    has_rows: bool = True
     kept_feeds: dict[int, MicrobatchFeed] = field(default_factory=dict)  # number of loader processes -> persistent feed
 
     def is_for(self, data: Any, collate: Any) -> bool:

@@ -141,7 +141,12 @@ class LoopInputs:
             collate, model_with_loss, self.evaluation.label_names, processing_class=self._processing_class
         )
         source = BatchSource(
-            data, collator, seed=self._job.settings.seed, split=TRAIN if trains else VALIDATION, options=options
+            data,
+            collator,
+            seed=self._job.settings.seed,
+            split=TRAIN if trains else VALIDATION,
+            options=options,
+            batch_size=self._job.settings.batch_size,
         )
         if not len(source):
             raise UserError(f"pipe.{action} was given no samples; pass a non-empty data set")
@@ -154,13 +159,14 @@ class LoopInputs:
             self.start_for_prediction(first_batch(source))
         if not self._job.is_started:
             self._start(self._prepare(data, collate, options, order))
+        has_rows = not trains or source.traits.has_rows
         self._passes.make_way_for(action)
         self._job.agree(_WITH_NEW_DATA[action])
         split = replace(self._split_of(source, action), draws=draws)
         self._job.data_passes.admit(split, for_training=trains)
         if source.options.persistent:
             split = replace(split, kept_feeds=KeptFeeds([(split.inputs, split.targets)]))
-        return LoopData(data, collate, source, split, source.options)
+        return LoopData(data, collate, source, split, source.options, has_rows)
 
     def _split_of(self, source: BatchSource, action: str) -> Split:
         data = self._job.data
@@ -212,6 +218,7 @@ class LoopInputs:
             processing_class=self._processing_class,
             label_names=self.evaluation.label_names,
             seed=self._job.settings.seed,
+            batch_size=self._job.settings.batch_size,
             microbatch_size=self._job.settings.batch_size,
             order=order,
             example=self._example,

@@ -137,7 +137,7 @@ class Passes:
         try:
             batches = data.read(assignment, layout, self._job.world)
             for k, (batch, samples) in enumerate(batches, assignment.first):
-                current.batch = collated(batch, samples, constants)
+                current.batch = collated(batch, samples, constants) if data.has_rows else Collated(samples, False)
                 before, current.after_step = current.plan.steps_around(assignment.batch_index(k))
                 current.done = max(current.done, before)  # the batches of a lost pipeline come late
                 yield batch

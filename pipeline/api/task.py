@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from torch import nn
 from torch.utils.data import DataLoader
@@ -16,6 +16,7 @@ from pipeline.frontend.cut import cut_for_run, prepare_for_trials, trial_conditi
 from pipeline.frontend.loss.weighting import DataLossTest
 from pipeline.loading.batch_source import Order
 from pipeline.loading.collate import Collate
+from pipeline.loading.collator_traits import UNDIVIDED
 from pipeline.loading.counting import Count
 from pipeline.loading.loader_options import LoaderOptions
 from pipeline.loading.pairs import open_pairs
@@ -103,6 +104,7 @@ def make_task(
         label_names=evaluation.label_names,
         is_final=True,
         seed=settings.seed,
+        batch_size=settings.batch_size,
         microbatch_size=math.ceil(settings.batch_size / settings.num_microbatches),
         order=None if sampler is None else Order(sampler, settings.batch_size),
         example=model.recipe.batches if isinstance(model, CutModel) else example,
@@ -125,8 +127,18 @@ def make_task(
     criterion = WeightedMean(blocks.recipe.plan.metrics, uneven=prepared.uneven)
     task = Task(model=blocks, criterion=criterion, train=prepared.split(prepared.train), val=None)
     task = replace(task, needs_single_samples=prepared.needs_single_samples, has_count=prepared.count is not None)
-    task = replace(task, loss_test=DataLossTest(prepared))
+    is_undivided = prepared.train.needs_batch and not prepared.train.traits.is_divisible
+    task = replace(task, loss_test=_WithWholeBatches(prepared) if is_undivided else DataLossTest(prepared))
     return _with_evaluation(task, evaluation, val_splits, test_split)
+
+
+class _WithWholeBatches(DataLossTest):
+    """The test of the loss, for a collator whose batches stay whole even if the loss could be split."""
+
+    @override
+    def apply(self, task: Task, *more: Any, **named: Any) -> Task:
+        task = super().apply(task, *more, **named)
+        return task if task.coupling is not None and task.coupling.reason else replace(task, coupling=UNDIVIDED)
 
 
 def _called(name: str) -> str:

@@ -16,6 +16,7 @@ ABSENT_VALUES: Mapping[str, Any] = {
     "threads": None,
     "global_batch": None,
     "command": None,  # up to release 0.11.0
+    "collates_parts": True,  # up to release 0.13.0
 }
 
 

@@ -20,6 +20,7 @@ import torch
 
 from pipeline.core.io.formatting import plural
 from pipeline.errors import UserError, type_and_message
+from pipeline.hf_trainer.collator_findings import CollatorFindings
 from pipeline.hf_trainer.kept_samples import copies_of, sealed
 from pipeline.loading.counting import Count, LabelCount
 from pipeline.models.replay.rows import Rows
@@ -57,22 +58,28 @@ class StandIn:
 class KeepingCollator(StandIn):
     """A collator that adds the samples to a batch without a row per sample, such as packed sequences or answer pairs.
 
+    A batch may have as many rows as samples by chance, as when one sample has two images and another none. So once a
+    batch, or a sample of the first batch alone, has lacked rows, all later batches keep their samples.
+
     Samples that are None do not count: a data set returns None for a damaged sample, and its collator drops it.
 
     Args:
         seals: whether to keep deep copies, as the raw samples of a stream need.
+        findings: what is known of the collator; all loaders of a trainer share it.
     """
 
     _seals: bool
+    _findings: CollatorFindings
 
-    def __init__(self, collator: Any, *, seals: bool) -> None:
+    def __init__(self, collator: Any, *, seals: bool, findings: CollatorFindings | None = None) -> None:
         super().__init__(collator)
-        vars(self)["_seals"] = seals
+        vars(self).update(_seals=seals, _findings=findings or CollatorFindings(is_shared=False))
 
     def __call__(self, samples: Sequence[Any]) -> Any:
         undamaged = [sample for sample in samples if sample is not None]
         copies = sealed(undamaged) if self._seals else None
         copies = copies or copies_of(undamaged)
+        probed = self._findings.samples_to_probe(self._original, undamaged)
         try:
             batch = self._original(samples)
         except Exception as error:
@@ -84,10 +91,15 @@ class KeepingCollator(StandIn):
             ) from error
         if not isinstance(batch, Mapping):
             return batch
-        for count in dict.fromkeys((len(samples), len(undamaged))):
-            rows = Rows(dict(batch)).samples(count)
-            if rows is not None and rows.divisible:
-                return batch
+        if probed:
+            self._findings.probe(self._original, probed, batch)
+        rows = Rows(dict(batch))
+        fitting = list(filter(None, map(rows.samples, dict.fromkeys((len(samples), len(undamaged))))))
+        drops_samples = self._findings.traits.needs_batch and rows.samples() is not None  # and may mix the others
+        if not fitting and not drops_samples:
+            self._findings.note_batch_without_rows()
+        if self._findings.traits.has_rows and any(samples.divisible for samples in fitting):
+            return batch
         return {**batch, SAMPLES: _Samples(copies)}
 
 

@@ -35,6 +35,7 @@ from pipeline.hf_trainer.step_totals import StepTotals
 from pipeline.hf_trainer.updates import Updates, listed
 from pipeline.hf_trainer.whole.saving import Saving
 from pipeline.hf_trainer.whole.state import ModelState
+from pipeline.loading.collator_traits import UNDIVIDED
 from pipeline.loading.counting import Count
 from pipeline.loading.user_batches import UserData, prepare_own_batches
 from pipeline.models.offloading import stop_offloading
@@ -218,7 +219,9 @@ class TrainerJob:
 
     # --- training
 
-    def start(self, batch: Batch, count_items: Callable[[Any], Any], *, for_training: bool) -> None:
+    def start(
+        self, batch: Batch, count_items: Callable[[Any], Any], *, for_training: bool, collator_needs_batch: bool
+    ) -> None:
         """Cut the model on a batch, and find out how to divide batches. `count_items` gives `num_items_in_batch`."""
         while self._running:
             self._running.pop().close()
@@ -235,18 +238,22 @@ class TrainerJob:
                 )
             may_keep_records = self._may_keep_records(test, batch, for_training=for_training)
             data = self._data_of(batch, test.labels, count_items)
-            data = replace(data, coupling=coupling_of(found))
+            coupling = coupling_of(found)
+            if collator_needs_batch and not batch.has_rows and not coupling.reason:
+                coupling = UNDIVIDED
+            data = replace(data, coupling=coupling)
             if for_training:
                 data = replace(data, own_accumulate=self._accumulate)
             self._loop.start(data, loss=self.loss, evaluation=Evaluation(), plan_file=PLAN_FILE)
             self._loop.connect_for_forwards()
             self.state.connect()
             self.peers.form_batch_group()
-            values, self.loss.keeps_records = self.peers.of_main([found.to_values(), may_keep_records])
+            of_main = self.peers.of_main([found.to_values(), may_keep_records, batch.has_rows])
+            values, self.loss.keeps_records, has_rows = of_main
             found = Finding.from_values(values)
             self._warn_of_whole_last_stage()
             self.loss_kind = LossKind(
-                mean=found.mean, count=test.count_of(found), labels=test.labels, has_rows=batch.has_rows
+                mean=found.mean, count=test.count_of(found), labels=test.labels, has_rows=has_rows
             )
             log_replicas_as_in_ddp(found, pipelines=world.num_pipelines)
             self._updates = Updates(

@@ -1,6 +1,6 @@
 """A Trainer's rank in the world, and the job of the Trainer's current model."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -17,11 +17,14 @@ from pipeline.frontend.options import resolve_options
 from pipeline.frontend.own_module import replaced
 from pipeline.hf_trainer import checks
 from pipeline.hf_trainer.batches import Batch, KeepingCollator
+from pipeline.hf_trainer.collator_findings import CollatorFindings
 from pipeline.hf_trainer.identity import TrainerLoaders, describe_trainer
 from pipeline.hf_trainer.job import TrainerJob
+from pipeline.hf_trainer.kept_samples import copies_of
 from pipeline.hf_trainer.loader_processes import hide_rank_in_loader
 from pipeline.hf_trainer.loss import TrainerLoss
 from pipeline.hf_trainer.loss_weights import add_loss_weights, remove_loss_weights, without_loss_weights
+from pipeline.loading.collator_traits import collate_enough
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.mapped.memory import trim_heap
 from pipeline.models.mapped.store import host_store
@@ -46,6 +49,7 @@ class Jobs:
         self.identify: Callable[..., None]
         self._trainer = trainer
         self._is_making_loader = False  # whether the arguments show the global batch's size
+        self._collator_findings = CollatorFindings(is_shared=False)  # of the latest training loader
         self._inherited: set[str]
 
     def begin_identifying(self, args: Any, inherited: set[str]) -> None:
@@ -132,6 +136,7 @@ class Jobs:
             batch,
             lambda inputs: trainer._get_num_items_in_batch([inputs], trainer.args.device),
             for_training=trainer.is_in_train,
+            collator_needs_batch=self._collator_findings.traits.needs_batch,
         )
         host_store().unlink_files()  # all ranks have reached the start, so all have loaded their models
         trim_heap()  # release the memory that the trials have freed
@@ -153,7 +158,18 @@ class Jobs:
         return job
 
     def batch_of(self, inputs: Any) -> Batch:
-        return Batch(inputs, self._trainer.data_collator, self._trainer._prepare_inputs)
+        """Return a batch to start on. The parts of its trials may be too small for the collator."""
+        trainer = self._trainer
+        size = trainer.args.per_device_train_batch_size
+
+        def collate(samples: Sequence[Any]) -> Any:
+            def of_positions(positions: Sequence[int]) -> Any:
+                return trainer.data_collator(copies_of([samples[position] for position in positions]))
+
+            return collate_enough(of_positions, len(samples), size, needs_rows=False)[0]
+
+        needs_batch = self._collator_findings.traits.needs_batch
+        return Batch(inputs, collate if needs_batch else trainer.data_collator, trainer._prepare_inputs)
 
     def global_loader(self, make_loader: Any) -> Any:
         """Return the loader that a single process would have for the batches of all pipelines."""
@@ -161,7 +177,9 @@ class Jobs:
         if self._is_making_loader:  # the program's `get_resumed_dataloader` has called `get_train_dataloader`
             return make_loader()
         size = self.running.settings.global_batch_size(self.world.num_pipelines)
-        collator = KeepingCollator(trainer.data_collator, seals=isinstance(trainer.train_dataset, IterableDataset))
+        self._collator_findings = CollatorFindings(is_shared=trainer.args.dataloader_num_workers > 0)
+        is_stream = isinstance(trainer.train_dataset, IterableDataset)
+        collator = KeepingCollator(trainer.data_collator, seals=is_stream, findings=self._collator_findings)
         with (
             replaced(self, _is_making_loader=True),
             patches.GLOBAL_LOADER.applied(trainer.args, per_device_train_batch_size=size),

@@ -89,6 +89,7 @@ class Microbatched:
             NotInStages: as `run` does.
         """
         samples = Rows(batch).samples()
+        self._may_split &= samples is not None  # a later batch may have as many rows as samples by chance
         if self._may_split and not self.differs_in_parts and samples is not None and samples.divisible:
             parts = self._sizes.rows_of(samples.size)
             if len(parts) > 1:

@@ -2,13 +2,15 @@
 
 import copy
 import math
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property
+from typing import Any, NamedTuple, override
 
+from pipeline.core.log import get_logger
 from pipeline.core.stateless_rng import draw
 from pipeline.errors import UserError
 from pipeline.loading.collate import Collator, copy_of_sample
+from pipeline.loading.collator_traits import CollatorTraits, are_same, collate_enough, lacks_one_row
 from pipeline.loading.copies import digest_of_draws
 from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
 from pipeline.loading.pairs import REPEATED_SAMPLES
@@ -20,10 +22,15 @@ from pipeline.loading.startup_process import CannotSend, StartupProcess
 from pipeline.loading.streams import StreamReader
 from pipeline.loading.user_data import open_samples, startup_options
 from pipeline.loading.user_sampler import preview
+from pipeline.models.replay.rows import Rows
+from pipeline.stage.rng import host_generator_states
+
+logger = get_logger(__name__)
 
 Keys = Sequence[tuple[int, int]]  # (epoch, index) of each sample
 PROBED_BUCKETS = 32
 PROBED_PER_BUCKET = 4  # samples
+PROBED_SIZES = (1, 3, 8)  # batch sizes that a user's collator is tried on
 
 
 class Order(NamedTuple):
@@ -34,15 +41,25 @@ class Order(NamedTuple):
 
 
 class _Collated(NamedTuple):
-    """A batch, and the columns that the collating process has left out so far."""
+    """A batch, and the columns that the collating process has left out so far.
+
+    Attributes:
+        has_drawn: whether the user's function has drawn random numbers; known only in a trial.
+        was_rejected: whether it has taken the samples only together with repeats of them.
+    """
 
     batch: Any
     text_columns: Sequence[str] = ()
     unused_columns: Sequence[str] = ()
+    has_drawn: bool = False
+    was_rejected: bool = False
 
 
 class BatchSource:
     """Reads and collates a user's samples; a batch depends on the seed and its keys alone.
+
+    Args:
+        batch_size: the size of the batches that the user's collator expects.
 
     Attributes:
         stream: whether the samples must be read in order.
@@ -64,6 +81,7 @@ class BatchSource:
         split: int = TRAIN,
         name: str | None = None,
         options: LoaderOptions = IN_PROCESS,
+        batch_size: int = 1,
     ) -> None:
         if name is None:
             name = "data" if split == TRAIN else "val"
@@ -78,6 +96,9 @@ class BatchSource:
         has_collate_fn = self._collator.has_function and self.options.persistent is not None
         self._samples = SampleReader(self.data, seed, split, has_collate_fn=has_collate_fn)
         self._loader_batch_size = loaded.options.get("batch_size")
+        self._batch_size = self._loader_batch_size or batch_size
+        self._has_drawn = False
+        self._has_rejected = False
         self.buckets: list[list[int]] = []
         self.bucket_size: int | None = None
         self._pads = True
@@ -107,7 +128,15 @@ class BatchSource:
     def like(self, data: Any, name: str) -> BatchSource:
         """Return a source of other data to evaluate, collated in the same way; errors call the data `name`."""
         options = self.options.following(None)
-        return BatchSource(data, self._collator, seed=self._seed, split=VALIDATION, name=name, options=options)
+        return BatchSource(
+            data,
+            self._collator,
+            seed=self._seed,
+            split=VALIDATION,
+            name=name,
+            options=options,
+            batch_size=self._batch_size,
+        )
 
     def in_tuples(self) -> BatchSource:
         """Return this source with each batch as the only item of a tuple."""
@@ -137,26 +166,91 @@ class BatchSource:
 
     def _noted(self, collated: _Collated) -> Any:
         self._collator.note_left_out(text=collated.text_columns, unused=collated.unused_columns)
+        self._original._has_drawn |= collated.has_drawn
+        self._original._has_rejected |= collated.was_rejected
         return collated.batch
 
     def _read_batch(self, keys: Keys, pads: bool) -> _Collated:
         if not self._samples.gives_whole_batches:
             samples = self._samples.together(keys) or [self.sample(key) for key in keys]
             return self._collate(samples, keys, pads)
-        whole = read_sample(lambda: self._samples.whole(keys), lambda: f"the micro-batch of sample {keys[0][1]}")
-        with self._seeded_for_collating(keys):
-            return _Collated(self._collator.of_whole(whole))
+
+        def collate(positions: Sequence[int]) -> Any:
+            chosen = [keys[position] for position in positions]
+            whole = read_sample(lambda: self._samples.whole(chosen), lambda: f"the micro-batch of sample {keys[0][1]}")
+            return self._collator.of_whole(whole)
+
+        return self._seeded_call(collate, keys)
 
     def _collate(self, samples: Sequence[Any], keys: Keys, pads: bool) -> _Collated:
         collator = self._collator if pads else self._collator.without_padding()
-        if collator.has_function and is_trial():  # the function may change samples that training still needs
-            samples = [copy_of_sample(sample) for sample in samples]
-        with self._seeded_for_collating(keys):
-            batch = collator(samples, [index for _, index in keys])
-        return _Collated(batch, collator.text_columns, collator.unused_columns)
+        is_copied = collator.has_function and (is_trial() or self._has_rejected)  # the function may change samples
 
-    def _seeded_for_collating(self, keys: Keys) -> AbstractContextManager[None]:
-        return seeded_for_sample(draw(self._seed, len(keys)), self._split, keys[0])
+        def collate(positions: Sequence[int]) -> Any:
+            chosen = [copy_of_sample(samples[position]) if is_copied else samples[position] for position in positions]
+            return collator(chosen, [keys[position][1] for position in positions])
+
+        collated = self._seeded_call(collate, keys)
+        return collated._replace(text_columns=collator.text_columns, unused_columns=collator.unused_columns)
+
+    def _seeded_call(self, collate: Callable[[Sequence[int]], Any], keys: Keys) -> _Collated:
+        """Call `collate` on all positions in `keys`. A collator that rejects so few samples gets some of them twice.
+
+        In training, that happens to a pipeline's share of a batch, and only if a trial has shown the need.
+        """
+        with seeded_for_sample(draw(self._seed, len(keys)), self._split, keys[0]):
+            if not self._collator.has_users_function or not (is_trial() or self._has_rejected):
+                return _Collated(collate(range(len(keys))))
+            before = host_generator_states()
+            batch, was_rejected = collate_enough(collate, len(keys), self._batch_size, needs_rows=not is_trial())
+            return _Collated(batch, has_drawn=host_generator_states() != before, was_rejected=was_rejected)
+
+    @override
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "_probes"}
+
+    @cached_property
+    def needs_batch(self) -> bool:
+        """Whether the user's collator is random, or rejects a few samples; see `CollatorTraits`."""
+        if not self._collator.has_users_function or not self._probes:
+            return False
+        if self._original._has_drawn or self._original._has_rejected:
+            return True
+        size = max(self._probes)
+        return not are_same(self._probes[size], self._probe_of(size))  # the collator may have a generator of its own
+
+    @cached_property
+    def traits(self) -> CollatorTraits:
+        """What trials on a few samples, and on single ones from all over the data, show of the user's collator."""
+        if not self._collator.has_users_function or not self._probes:
+            return CollatorTraits()
+        needs_batch = self.needs_batch
+        probes = self._probes
+        size = max(probes)
+        several = Rows(probes[size])
+        has_rows = several.samples(size) is not None
+        try:
+            singles = (self.batch([key]) for key in self.probed_keys()) if self.stream else self.singles()
+            has_rows = has_rows and not any(lacks_one_row(single, probes[size]) for single in singles)
+        except Exception as error:  # training reports a sample that cannot be read
+            logger.debug("single samples cannot be collated: %r", error)
+        has_totals = any(Rows(batch).numbers(count) != several.numbers(size) for count, batch in probes.items())
+        return CollatorTraits(needs_batch, has_rows, has_totals)
+
+    @cached_property
+    def _probes(self) -> dict[int, Any]:
+        """Size -> a batch of the first samples; {} if batches are never divided, or these samples cannot form one."""
+        if self._batch_size == 1:
+            return {}
+        try:
+            return {size: self._probe_of(size) for size in {min(size, self._batch_size) for size in PROBED_SIZES}}
+        except Exception as error:
+            logger.debug("the first samples cannot be collated: %r", error)
+            return {}
+
+    def _probe_of(self, size: int) -> Any:
+        indices = self.buckets[0] if self.buckets else range(len(self))
+        return self.batch([(0, indices[position % len(indices)]) for position in range(size)])
 
     def sample(self, key: tuple[int, int]) -> Any:
         """Return a sample as the data set has it."""

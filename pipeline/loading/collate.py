@@ -97,6 +97,11 @@ class Collator:
         """Whether the user has given a `collate`."""
         return self._collate is not None
 
+    @property
+    def has_users_function(self) -> bool:
+        """Whether that function is not one of transformers', which pad and mask each sample by itself."""
+        return self.has_function and not self._is_of_transformers
+
     def with_function(self, collate: Collate | None) -> Collator:
         """Return the collator for a data set that may have a function of its own."""
         if collate is None:

@@ -250,7 +250,7 @@ class MicrobatchFeed:
     @contextmanager
     def reading(self) -> Iterator[Reads]:
         """Begin a pass whose caller decides what is prefetched and taken."""
-        reads = Reads(self, self._keys, self._workers, self._normalise)
+        reads = self.new_reads()
         try:
             try:
                 yield reads
@@ -259,6 +259,9 @@ class MicrobatchFeed:
         except Exception:
             self.close()  # the traceback keeps this feed alive, and with it the workers
             raise
+
+    def new_reads(self) -> Reads:
+        return Reads(self, self._keys, self._workers, self._normalise)
 
     def close(self) -> None:
         """End the worker processes; iterating again starts new ones."""

@@ -11,8 +11,6 @@ from dataclasses import fields, replace
 from functools import partial
 from typing import Any, Protocol, runtime_checkable
 
-import torch
-
 from pipeline.errors import UserError
 from pipeline.loading.loader import (
     Batch,
@@ -29,7 +27,7 @@ from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
 from pipeline.loading.seeding import SeededSamples, seeded_for_sample
 from pipeline.loading.split import Split
 from pipeline.loading.startup_process import StartupProcess
-from pipeline.stage.rng import python_and_numpy_states
+from pipeline.stage.rng import host_generator_states
 
 PARTS = ("inputs", "targets")
 _example_loaders: ContextVar[LoaderOptions] = ContextVar("example_loaders", default=IN_PROCESS)
@@ -122,15 +120,11 @@ def _as_split(data: Any, *, names: Iterable[str]) -> Split:
 def _is_random(inputs: Samples, targets: Samples) -> bool:
     """Return whether reading the first sample draws from a global generator."""
     with seeded_for_sample(0, 0, 0):
-        before = _generator_states()
+        before = host_generator_states()
         with suppress(UserError):  # a damaged sample is reported by the stage that needs it
             inputs[0, 0]
             targets[0, 0]
-        return _generator_states() != before
-
-
-def _generator_states() -> tuple[object, ...]:
-    return torch.default_generator.get_state().tolist(), python_and_numpy_states()
+        return host_generator_states() != before
 
 
 class _UnseededSamples:

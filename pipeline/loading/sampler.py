@@ -469,6 +469,10 @@ class ValidationSampler:
         batches, rest = divmod(stop - start, self.batch_size)
         return batches * self._parts(self.batch_size) + (self._parts(rest) if rest else 0)
 
+    @property
+    def parts_per_batch(self) -> int:
+        return self._parts(self.batch_size)
+
     def microbatch_length(self, microbatch: int) -> int:
         return len(self.keys(microbatch))
 

@@ -21,6 +21,7 @@ class Split:
         is_collated_stream: whether the stream has a user's `collate`, which loader processes can run.
         order: the user's sampler, which draws `size` samples in an epoch.
         bucket_size: the size of the user's batches, if samples of different batches cannot be collated together.
+        by_batch: whether a batch is collated once and then divided; see `batch_feed.py`.
         max_predictions: the most masked tokens in a BERT sample, if known.
         shard_shuffle: the order in which the samples are fast to read, unless `--shuffle rows` asks for a random one.
         loader_options: how a user's map-style data set is loaded; None leaves the loader processes to `--workers`.
@@ -42,6 +43,7 @@ class Split:
     is_collated_stream: bool = False
     order: SamplerOrder | None = None
     bucket_size: int | None = None
+    by_batch: bool = False
     shard_shuffle: ShardShuffle | None = None
     loader_options: LoaderOptions | None = None
     kept_feeds: KeptFeeds | None = None

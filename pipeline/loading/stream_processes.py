@@ -123,6 +123,7 @@ class StreamProcesses(LoaderProcesses):
 class _KeysWithSamples(list[tuple[int, int]]):
     def __init__(self, keys: Keys, pickled: bytes) -> None:
         super().__init__(keys)
+        self.original = keys
         self.pickled = pickled
 
 
@@ -136,7 +137,7 @@ class _Receiver:
     def read_for_sending(self, keys: Keys) -> Any:
         assert isinstance(keys, _KeysWithSamples)
         self.stream.answer_with(dict(zip(keys, pickle.loads(keys.pickled), strict=True)))
-        return self.reader.read_for_sending(list(keys))
+        return self.reader.read_for_sending(keys.original)
 
     def describe_reads(self) -> str:
         return self.reader.describe_reads()

@@ -22,6 +22,7 @@ from torch.utils.data import SequentialSampler
 
 from pipeline.core.log import get_logger
 from pipeline.errors import UserError
+from pipeline.loading.batch_feed import PartKeys
 from pipeline.loading.batch_source import BatchSource, Keys, Order
 from pipeline.loading.collate import Collate, Collator
 from pipeline.loading.columns import text_labels_remedy
@@ -35,6 +36,7 @@ from pipeline.loading.split import Split, epoch_and_index
 from pipeline.models.min_batch_size import Coupling
 from pipeline.models.replay.batch import BatchFormat, Loss, NoLoss, check_loss, default_loss
 from pipeline.models.replay.outputs import Labels
+from pipeline.models.replay.rows import Rows
 from pipeline.models.replay.run import run_trial
 from pipeline.models.replay.trial import ON_CPU, Conditions, trial_of
 
@@ -145,6 +147,7 @@ class UserData:
             loader_options=None if source.stream else source.options,
             startup=None if source.stream else source.startup,
             bucket_size=source.bucket_size,
+            by_batch=source.needs_batch and source.traits.is_divisible,
             draws=self.draws if source is self.train else None,
         )
 
@@ -161,6 +164,7 @@ def prepare_data(
     label_names: Sequence[str] | None = None,
     is_final: bool = False,
     seed: int = 0,
+    batch_size: int = 1,
     microbatch_size: int = EXAMPLE_SAMPLES,
     order: Order | None = None,
     example: Any = None,
@@ -172,6 +176,7 @@ def prepare_data(
     Args:
         held_out: the data sets to evaluate, by their names in error messages; None stands for no data set.
         is_final: as for `Collator`.
+        batch_size: the size of a pipeline's batch.
         microbatch_size: the most samples in a micro-batch. Single samples need not have one shape.
         order: the user's order of `data`. Only the samples of one of its batches must have one shape.
         example: a batch to use in place of the first samples, or the `BatchFormat` of a model that is cut already.
@@ -184,7 +189,7 @@ def prepare_data(
     check_loss(loss)
     model_with_loss = model if loss is None else None
     collator = Collator(collate, model_with_loss, label_names, processing_class=processing_class, is_final=is_final)
-    train = BatchSource(data, collator, seed=seed, options=options)
+    train = BatchSource(data, collator, seed=seed, options=options, batch_size=batch_size)
     others = {
         name: train.like(held_out_set, name)
         for name, held_out_set in (held_out or {}).items()
@@ -313,6 +318,7 @@ class _MicrobatchReader:
     def __init__(self, source: BatchSource, data: UserData) -> None:
         self.source = source
         self._data = data
+        self._has_warned = False
 
     @property
     def has_count(self) -> bool:
@@ -330,8 +336,28 @@ class _MicrobatchReader:
         vars(self).update(state)
 
     def _read(self, keys: Keys) -> tuple[Batch, Batch]:
-        ((inputs, weights),) = self._data.weigh([(self.source.batch(keys), len(keys))])
+        ((inputs, weights),) = self._data.weigh([(self._batch(keys), len(keys))])
         return inputs, (weights,)
+
+    def _batch(self, keys: Keys) -> Any:
+        """Return a micro-batch; for `PartKeys`, its rows of the whole batch."""
+        if not isinstance(keys, PartKeys):
+            return self.source.batch(keys)
+        whole = read_once(self, "whole", lambda: self.source.batch(keys.whole))
+        size = len(keys.whole)
+        if len(keys) == size:
+            return whole
+        rows = Rows(whole)
+        samples = rows.samples(size)
+        if samples is not None and samples.divisible:
+            return rows.select(size, keys.rows)
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                f"warning: a batch of {size} samples does not have one row per sample, so the collator gets each of "
+                "its micro-batches separately; pass microbatches=1 if the collator mixes samples"
+            )
+        return self.source.batch(keys)
 
     def half(self, keys: Keys, which: int) -> Batch:
         if which == 1 and not self.has_count:

@@ -55,6 +55,11 @@ def python_and_numpy_states() -> tuple[object, ...]:
     return random.getstate(), [np.asarray(value).tolist() for value in numpy_state.values()]
 
 
+def host_generator_states() -> tuple[object, ...]:
+    """Like `python_and_numpy_states`, with torch's generator of the CPU too."""
+    return torch.default_generator.get_state().tolist(), python_and_numpy_states()
+
+
 class Generator(Protocol):
     """The part of a `torch.Generator` that is needed here."""
 

@@ -649,7 +649,9 @@ class FitLoop(Worker):
         world = self.world
         train = self.task.training_data
         updates = self._updates()
-        feeds = self._stage_feeds(train, assignment.samples, assignment.begin, assignment.end, updates)
+        feeds = self._stage_feeds(
+            train, assignment.samples, assignment.begin, assignment.end, updates, parts=assignment.plan.microbatches
+        )
         if world.rank in input_ranks(world)[:1]:  # one rank per host warns
             feeds.inputs = self._loading.watch(feeds.inputs)
         targets = None

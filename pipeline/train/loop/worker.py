@@ -28,6 +28,7 @@ from pipeline.datasets.base import BatchSamples
 from pipeline.errors import UserError
 from pipeline.hetero.slowdowns import Slowdowns
 from pipeline.hetero.straggler import Straggler, make_straggler
+from pipeline.loading.batch_feed import BatchFeed
 from pipeline.loading.damaged import DamageReports, WithStandIns
 from pipeline.loading.epochs import DataPosition, OpenSegments, Segments
 from pipeline.loading.loader import (
@@ -244,7 +245,7 @@ class Worker(ABC):
         bucket_size = getattr(data, "bucket_size", None)
         if bucket_size is not None:
             sampler = sampler.in_batches_of(bucket_size)
-        feeds = self._stage_feeds(data, sampler, 0, None, Updates())
+        feeds = self._stage_feeds(data, sampler, 0, None, Updates(), parts=sampler.parts_per_batch)
         if self.damage is None:
             feed = ValidationFeed(feeds, world.device)
         else:
@@ -261,9 +262,13 @@ class Worker(ABC):
         return loader_workers(self.settings.workers, self.plan, self.task, self.world)
 
     def _stage_feeds(
-        self, data: Split, sampler: MicrobatchSampler, start: int, stop: int | None, updates: Updates
+        self, data: Split, sampler: MicrobatchSampler, start: int, stop: int | None, updates: Updates, *, parts: int
     ) -> StageFeeds:
-        """Return this worker's feeds of the micro-batches [start, stop). Only the first stage has loader processes."""
+        """Return this worker's feeds of the micro-batches [start, stop). Only the first stage has loader processes.
+
+        Args:
+            parts: the micro-batches per batch.
+        """
         world = self.world
         is_on_gpu = world.device.type == "cuda"
         inputs = data.inputs
@@ -271,16 +276,15 @@ class Worker(ABC):
         if self.damage is not None:
             inputs = WithStandIns(inputs, self.damage.limit)
             targets = WithStandIns(targets, self.damage.limit)
-        make_feed: Callable[..., MicrobatchFeed] = partial(
-            MicrobatchFeed,
-            plan=sampler,
-            start_microbatch=start,
-            stop_microbatch=stop,
-            pin_memory=is_on_gpu,
-            device=world.device,
-            timeout_s=world.timeout_s,
+        arguments: dict[str, Any] = {
+            "plan": sampler,
+            "start_microbatch": start,
+            "stop_microbatch": stop,
+            "pin_memory": is_on_gpu,
+            "device": world.device,
+            "timeout_s": world.timeout_s,
             **feed_options(getattr(data, "reader", None)),
-        )
+        }
         sent = None
         if is_read_with_inputs(data.targets):
             sent = SentTargets(self.transport, updates, last_worker=self.plan.spec.last_worker)
@@ -293,6 +297,9 @@ class Worker(ABC):
             on_read = self.live_stats.read if data is self.task.train and shrinks_with_share else None
             options = loader_options_of(data)
             workers = self._workers if options is None else options.workers
+            make_feed: Callable[..., MicrobatchFeed] = MicrobatchFeed
+            if parts > 1 and getattr(data, "by_batch", False) and not self.checkpoints.collates_parts:
+                make_feed = partial(BatchFeed, parts=parts)
             feed = make_feed(
                 inputs,
                 workers=workers,
@@ -300,6 +307,7 @@ class Worker(ABC):
                 targets=targets if sent else None,
                 is_held=is_held,
                 on_read=on_read,
+                **arguments,
             )
             if workers:
                 kept_feeds: KeptFeeds = getattr(data, "kept_feeds", None) or self._feeds
@@ -308,7 +316,9 @@ class Worker(ABC):
             feeds.inputs = sent.inputs(feed) if sent else iter(feed)
             feeds.sent = sent
         if world.is_last_stage:
-            feeds.targets = sent.targets(start, pin_memory=is_on_gpu) if sent else iter(make_feed(targets))
+            feeds.targets = (
+                sent.targets(start, pin_memory=is_on_gpu) if sent else iter(MicrobatchFeed(targets, **arguments))
+            )
         return feeds
 
     # --- status and report

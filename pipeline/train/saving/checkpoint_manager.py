@@ -231,6 +231,7 @@ class CheckpointManager:
         best_steps: returns the steps of the best checkpoint, which rotation spares, and of its predecessors.
         ends_run: returns whether the last validation has ended the run.
         snapshots: takes the snapshots of --replan; None without that option.
+        collates_parts: whether the run began under a release that gave every collator single micro-batches.
         exports_into_out: whether the export goes into a new directory in --out, in place of --export.
     """
 
@@ -271,6 +272,7 @@ class CheckpointManager:
         self.best_steps: Callable[[], tuple[int, ...]] = tuple
         self.ends_run: Callable[[], bool] = bool
         self.snapshots: Snapshots | None = None
+        self.collates_parts = False
         self.exports_into_out = False
         self._resumed_has_average = False  # whether the resumed checkpoint has the moving average of --model-ema
         self._export_failure = ""
@@ -338,6 +340,9 @@ class CheckpointManager:
         shapes = {name: shape for name, shape in shapes.items() if not name.startswith(MODEL_FILES)}
         unaveraged = {name: shapes.pop(name) for name in list(shapes) if name.startswith(UNAVERAGED)}
         self.unvalidated = values.get(UNVALIDATED, False)
+        self.collates_parts = values["collates_parts"]
+        if self.collates_parts and getattr(self._task.train, "by_batch", False) and self._plan.microbatches > 1:
+            self._log.info("as before the checkpoint, the collator gets each micro-batch, and not the whole batch")
         self._resumed_has_average = any(name.startswith(AVERAGE) for name in shapes)
         residuals: tuple[str, ...] = ()  # kinds of state to skip: the writer's residuals would count once per replica
         if self._settings.attempt is not None:
@@ -718,6 +723,7 @@ class CheckpointManager:
             "partition": list(self._plan.counts),
             "partitions": [list(counts) for counts in self._plan.unequal],
             "pipelines": world.num_pipelines,
+            "collates_parts": self.collates_parts,
             COMMAND: self._command,
         }
         if self.unvalidated:
