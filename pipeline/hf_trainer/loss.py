@@ -86,6 +86,18 @@ class TrainerLoss:
         code["compute_loss_func"] = trainer.compute_loss_func
         return code
 
+    def users_code(self) -> dict[str, Any]:
+        """Return the part of `own_code` in which a loss may keep state that `undoing_records` does not undo."""
+        if not self.is_custom:
+            return {}
+        trainer = self._trainer
+        attributes = self._attributes_of_subclass().items()
+        code = {f"self.{name}": value for name, value in attributes if isinstance(value, nn.Module | Tensor)}
+        for name in ("compute_loss", "compute_loss_func"):
+            function = getattr(trainer, name)
+            code[name] = function.__func__ if getattr(function, "__self__", None) is trainer else function
+        return code
+
     def determinants(self) -> list[Any]:
         """Return what the loss depends on, besides the model. This method and the next two form a `StatefulLoss`."""
         trainer = self._trainer

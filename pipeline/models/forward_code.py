@@ -6,7 +6,7 @@ The answers err on the safe side: a wrong "yes" costs some memory or overlap, ne
 import dis
 import inspect
 from collections.abc import Callable, Iterable, Iterator
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import CodeType
 from typing import Any
 
@@ -58,6 +58,16 @@ def may_be_sparse(block: nn.Module) -> bool:
     return not _names(block).isdisjoint({"sparse", "sparse_grad"})
 
 
+def may_draw_on_host(model: nn.Module, code: Iterable[Any]) -> bool:
+    """Whether a model's own code, or one of these callables, names `random`, as in `numpy.random.beta`."""
+    names = _names(model)
+    for each in code:
+        function = each.func if isinstance(each, partial) else each
+        kind: type = type(function)
+        names.update(names_of_function(function), _names_of_class(kind, ("__call__", "forward")))
+    return "random" in names
+
+
 def _names(block: nn.Module) -> set[str]:
     names: set[str] = set()
     for part in block.modules():
@@ -69,10 +79,10 @@ def _names(block: nn.Module) -> set[str]:
 
 
 @lru_cache(maxsize=1024)
-def _names_of_class(kind: type) -> frozenset[str]:
-    """Return the names used in `forward` and `train`, and in the methods that these refer to."""
+def _names_of_class(kind: type, methods: tuple[str, ...] = ("forward", "train")) -> frozenset[str]:
+    """Return the names used in these methods, and in the methods that they refer to."""
     names = set[str]()
-    pending = ["forward", "train"]
+    pending = list(methods)
     while pending:
         method = pending.pop()
         for base in kind.__mro__:

@@ -44,6 +44,30 @@ def seeded(seed: int) -> Iterator[None]:
         np.random.set_state(numpy_state)
 
 
+def python_and_numpy_states() -> tuple[object, ...]:
+    """Return the states of the global generators of `random` and NumPy, in a form that `==` can compare."""
+    numpy_state = np.random.mtrand.get_bit_generator().state["state"]
+    return random.getstate(), [np.asarray(value).tolist() for value in numpy_state.values()]
+
+
+def seed_python_and_numpy(seed: int) -> None:
+    """Seed both so that neither draws the numbers of a torch generator with this seed, which uses its low 32 bits."""
+    np.random.seed((seed >> 31) % 2**32)
+    random.seed(seed)
+
+
+@contextmanager
+def kept_python_and_numpy() -> Iterator[None]:
+    """Restore the global generators of `random` and NumPy after the body."""
+    python_state = random.getstate()
+    numpy_state = np.random.get_state(legacy=False)
+    try:
+        yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
+
+
 @contextmanager
 def kept_torch_generators(device: torch.device) -> Iterator[None]:
     """Restore torch's generators of the CPU and of `device` after the body."""
@@ -54,11 +78,5 @@ def kept_torch_generators(device: torch.device) -> Iterator[None]:
 @contextmanager
 def kept_generators(device: torch.device) -> Iterator[None]:
     """Restore all global generators after the body."""
-    python_state = random.getstate()
-    numpy_state = np.random.get_state()
-    try:
-        with kept_torch_generators(device):
-            yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)
+    with kept_python_and_numpy(), kept_torch_generators(device):
+        yield

@@ -23,7 +23,7 @@ from pipeline.errors import UserError
 from pipeline.models import stand_ins
 from pipeline.models.global_rng import kept_generators
 from pipeline.models.mapped.memory import discard_writes, equals_its_file
-from pipeline.models.python_state import PythonState, Reachable
+from pipeline.models.python_state import PythonState, Reachable, is_ours
 from pipeline.models.quantised import Attached, attached_tensors
 from pipeline.models.tensor_access import (
     FIRST_ARGUMENT_ONLY,
@@ -67,6 +67,12 @@ class _Original:
     aliases: list[Tensor] = field(default_factory=list)
 
 
+def code_of(loss: Any) -> dict[str, Any]:
+    """Return, by name, the user's code in a loss function; one that wraps such code lists it in `users_code`."""
+    users_code = getattr(loss, "users_code", None) if is_ours(type(loss).__module__) else None
+    return {"loss": loss} if users_code is None else {"loss": loss, **users_code()}
+
+
 class Probe(TorchFunctionMode):
     """Sets a model up for trial runs, and restores it; see the module's docstring.
 
@@ -88,7 +94,7 @@ class Probe(TorchFunctionMode):
         super().__init__()
         self.model = model
         self.device = device
-        self._code = code
+        self._code = {**code, **code_of(code["loss"])} if code and "loss" in code else code
         self.written: set[int] = set()
         self.in_float32 = False
         self.substitutes: Mapping[int, Tensor] = {}

@@ -30,6 +30,8 @@ from pipeline.stage.tied_weights import TiedWeights
 from pipeline.stage.weights import Weights
 from pipeline.transport.protocol import Tensors
 
+HOST = 1 << 30  # stands for the generators of NumPy and `random` among the numbers of a forward's parts
+
 
 class EagerPasses:
     """Runs the passes of a worker's chunks, and keeps their micro-batches in flight.
@@ -60,6 +62,10 @@ class EagerPasses:
         self._options = options
         self._scaler = scaler
         self._seeded = SeededCaller(generators_of(device))
+        for chunk in chunks:
+            if chunk.segment is not None and chunk.segment.shares_host_draws:
+                self._seeded.expect_draws(chunk.blocks[0].index)
+        self._evaluations = [0] * len(chunks)  # micro-batches that each chunk has evaluated
         self._sums: TensorSums = {}  # metric sums, which stay on the device until they are read
         self._recomputes = any(may_recompute(module) for chunk in chunks for _, module in chunk.modules)
 
@@ -111,7 +117,9 @@ class EagerPasses:
         with self._state.lock, self._autocast(), local.recomputing(entry, self._device):
             sums: TensorSums = {}
             if local.segment is not None:
-                entry.seeds = UnitSeeds(seeds.enter)
+                # A capture has other seeds, and must see that the forward draws on the host.
+                has_host_seed = isinstance(seeds, PassSeeds) and local.segment.shares_host_draws
+                entry.seeds = UnitSeeds(seeds.enter, self._seeds_of(entry).seed_of(HOST) if has_host_seed else None)
                 if local.criterion is not None:
                     sums = local.segment.token_sums(inputs)
             outputs = self._run_blocks(local, inputs, seeds, entry.seeds)
@@ -129,7 +137,7 @@ class EagerPasses:
             self.paused_s += self._weights.reach()  # not block by block: the forward holds the generators' lock
             inputs = tensors if local.first else tuple(map(writable, tensors))
             if seeds is None:
-                return local.segment(inputs)
+                return local.segment(inputs, unit_seeds)
             return seeds.call(local.blocks[0].index, local.segment, inputs, unit_seeds, number=0)
         value = from_inputs(tensors) if local.first else unpack(tuple(map(writable, tensors)))
         for index, call in local.steps:
@@ -264,8 +272,13 @@ class EagerPasses:
     def evaluate(self, inputs: Tensors, targets: Tensors, chunk: int) -> Tensors:
         """Run `Stage.evaluate`."""
         local = self._chunks[chunk]
-        with self._autocast():
-            outputs = self._run_blocks(local, self._on_device(inputs, local), None)
+        unit_seeds = None
+        if local.segment is not None and local.segment.shares_host_draws:
+            self._evaluations[chunk] += 1
+            seed = draw(self._options.seed, self._options.pipeline, self._evaluations[chunk], HOST)
+            unit_seeds = UnitSeeds(host_seed=seed)
+        with self._autocast(), nullcontext() if unit_seeds is None else GENERATOR_LOCK:
+            outputs = self._run_blocks(local, self._on_device(inputs, local), None, unit_seeds)
             self._weights.reclaim()
             if local.criterion is None:
                 return outputs

@@ -3,14 +3,14 @@
 The dropout mask of micro-batch 5 in block 3 is the same in one process, across four stages, and when it is recomputed.
 """
 
-import random
 from collections.abc import Callable, Sequence
 from threading import Lock, get_ident
 from typing import Any, Protocol, TypeVar
 
-import numpy as np
 import torch
 from torch import Tensor
+
+from pipeline.models.global_rng import python_and_numpy_states as python_and_numpy_states
 
 T = TypeVar("T")
 WATCHED = 2  # forwards without RNG use after which a part counts as deterministic
@@ -47,12 +47,6 @@ class OwnedLock:
 
 
 GENERATOR_LOCK = OwnedLock()  # the global generators are per process, and stages may be threads of one process
-
-
-def python_and_numpy_states() -> tuple[object, ...]:
-    """Return the states of the global generators of `random` and NumPy, in a form that `==` can compare."""
-    numpy_state = np.random.mtrand.get_bit_generator().state["state"]
-    return random.getstate(), [np.asarray(value).tolist() for value in numpy_state.values()]
 
 
 def host_generator_states() -> tuple[object, ...]:
@@ -110,6 +104,10 @@ class SeededCaller:
             unchanged = all(map(torch.equal, before, self._states())) and others == python_and_numpy_states()
             self._note(part, drew=not unchanged)
         return result
+
+    def expect_draws(self, part: int) -> None:
+        """Lock the generators for all calls of a part, which restores them and so could not be seen to draw."""
+        self._drawing.add(part)
 
     def reseed(self, seed: int) -> None:
         """Seed the generators; a function in `call` may use this method when it continues with its next part."""

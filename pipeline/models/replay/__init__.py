@@ -20,6 +20,7 @@ an event. Everything else (masks, positions, rotary tables) each stage computes 
     trial.py      forwards at start-up, which change nothing and hold one unit at a time
     trace.py      one trial per mode finds the order of the units, and what connects them (`carried.py` for attributes)
     planner.py    derives the possible cuts, and the state of each block
+    loss_state.py  finds the numbers and tensors that the loss writes, and where
     check.py      compares the stages with the whole model
     chunked_head.py  decides whether the loss can be computed in chunks, which `deferred_logits.py` arranges
     meta.py       prepares a model that is built on the meta device

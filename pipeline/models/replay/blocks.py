@@ -25,7 +25,7 @@ from pipeline.models.replay.chunked_head import ChunkedHead
 from pipeline.models.replay.intercept import Compute, Unit, UnitSeeds
 from pipeline.models.replay.meta import Stored
 from pipeline.models.replay.outputs import active_recorder, outputs_are_needed, with_recording
-from pipeline.models.replay.plan import EXTRA_STATE, Plan
+from pipeline.models.replay.plan import END, EXTRA_STATE, Plan
 from pipeline.models.replay.redirect import GpuRedirect
 from pipeline.models.replay.released import Released, give_value, release, release_other_stages
 from pipeline.models.replay.run import Run, count_tokens, outputs_of, run_trial, run_whole
@@ -342,7 +342,7 @@ class ReplayBlock(nn.Module):
         if self._replay_segment is None:
             self._replay_segment = fused([self])
         assert self._replay_segment is not None
-        return self._replay_segment(tensors)
+        return self._replay_segment(tensors, UnitSeeds(host_seed=0) if self._replay_segment.shares_host_draws else None)
 
     @override
     def train(self, mode: bool = True) -> ReplayBlock:
@@ -441,11 +441,23 @@ class Segment:
     def __call__(self, inputs: Tensors, seeds: UnitSeeds | None = None) -> Tensors:
         """Return the next stage's inputs, or the loss and the metrics; see `Run`."""
         recorder = active_recorder()
-        if recorder is None:
-            return self._run(inputs, seeds)
-        received = inputs if self._blocks.start else ()
-        is_last = self._blocks.stop == len(self.instance.plan.starts)
-        return recorder.run_stage(partial(self._run, inputs, seeds), received, is_last=is_last)
+        with nullcontext() if seeds is None else seeds.forward():
+            if recorder is None:
+                return self._run(inputs, seeds)
+            received = inputs if self._blocks.start else ()
+            is_last = self._blocks.stop == len(self.instance.plan.starts)
+            return recorder.run_stage(partial(self._run, inputs, seeds), received, is_last=is_last)
+
+    @property
+    def shares_host_draws(self) -> bool:
+        """Whether other stages run the same code, and must draw the same numbers from NumPy and `random`."""
+        return self._shell is not None and self.instance.plan.draws_on_host
+
+    @property
+    def positions(self) -> range:
+        """The positions of the forward that lie in these blocks."""
+        starts = [*self.instance.plan.starts, END + 1]
+        return range(starts[self._blocks.start], starts[self._blocks.stop])
 
     def _run(self, inputs: Tensors, seeds: UnitSeeds | None) -> Tensors:
         instance = self.instance

@@ -4,22 +4,24 @@ Both run two training forwards in a row, and one in evaluation mode, with the sa
 results of all units must agree. No backward runs, since that would need all activations at once. Instead the paths
 from the loss to each parameter are counted in the two autograd graphs: with equal values, a gradient can differ only
 if a path is lost or added. Nor may the graphs of the two forwards share a node, unless the whole model's do.
+
+State that the loss writes on a later stage may matter only late in a run, as a count of steps in a schedule does. So
+the comparison is repeated with that state extrapolated, and left as it was on the stages that do not write it.
 """
 
-import random
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from pipeline.core.host_data import is_host_data
+from pipeline.core.log import get_logger
 from pipeline.errors import UserError, attempt
 from pipeline.models.boundary import Tensors
 from pipeline.models.global_rng import seeded
@@ -28,10 +30,13 @@ from pipeline.models.python_state import PythonState, Reachable
 from pipeline.models.replay.blocks import Instance, Recipe, Segment
 from pipeline.models.replay.errors import CannotCut
 from pipeline.models.replay.intercept import Unit, UnitSeeds
+from pipeline.models.replay.loss_state import Name, Places, describe, extrapolated
 from pipeline.models.replay.trial import Trial, explained, trial_of, without_collectives
 from pipeline.models.replay.units import COPY_REMEDY
 from pipeline.models.tensor_access import autograd_graph, tensors_in
-from pipeline.torch_internals import DisableTorchFunction, has_storage
+from pipeline.torch_internals import DisableTorchFunction, has_storage, tree_map_only
+
+logger = get_logger(__name__)
 
 TOLERANCE = 1e-4  # relative to a value's norm, as are the next two tolerances
 TF32_TOLERANCE = 1e-2
@@ -44,6 +49,8 @@ REMEDY = (
     "make its layers pass tensors only as arguments and results, not through a store of their own, and draw random "
     "numbers with torch"
 )
+NAMED_WRITES = 8  # most values of a loss's state that are tried one by one
+LATER_CALLS = (59, 15 * 720_720 - 1)  # counts of calls, each just before a multiple of many periods
 ALTERNATIVE = "the model as a list of blocks"
 
 
@@ -77,6 +84,7 @@ def check_cut(recipe: Recipe, starts: Sequence[int], *, original: nn.Module | No
     Raises:
         UserError: the stages fail in training mode.
     """
+    _check_late_writes(recipe, starts)
     compare = partial(_compare, recipe, starts, original)
     try:
         compare(training=True)
@@ -89,6 +97,72 @@ def check_cut(recipe: Recipe, starts: Sequence[int], *, original: nn.Module | No
     if recipe.plan.evaluation_error:
         return UserError(recipe.plan.evaluation_error)
     return attempt(lambda: compare(training=False))
+
+
+def _check_late_writes(recipe: Recipe, starts: Sequence[int]) -> None:
+    """Raise `UserError` if the loss depends on state that a stage reads, and that only a later stage writes."""
+    plan = recipe.plan
+    writes: dict[Name, int] = {(holder, key): position for holder, key, position in plan.loss_writes}
+    late = [name for name in writes if len(starts) > 1 and writes[name] >= plan.starts[starts[1]]]
+    if not late:
+        return
+    changes = _first_changes(recipe, writes)
+    late = [name for name in late if name in changes]
+    tolerance = _tolerance(recipe)
+
+    def run(stages: Sequence[int], values: Mapping[Name, Any], stale: Collection[Name]) -> list[Outcome] | None:
+        def prepare(places: Places, positions: range) -> None:
+            for name, value in values.items():
+                place = places.get(name)
+                if place is not None and (name not in stale or writes[name] < positions.stop):
+                    place.write(tree_map_only(Tensor, Tensor.clone, value))
+
+        try:
+            return _run(recipe, recipe.module(), stages, training=True, prepare=prepare)
+        except Exception as error:  # a guess may be out of range, or a stage may take another path
+            logger.debug("a forward with extrapolated state fails: %r", error)
+            return None
+
+    def check(values: Mapping[Name, Any]) -> bool:
+        """Refuse a name with which the stages differ from the whole model; return whether the whole model runs."""
+        expected = run([0], values, ())
+
+        def differs(stale: Collection[Name]) -> bool:
+            actual = run(starts, values, stale)
+            return actual is None or _difference(expected or (), actual, tolerance, "training") is not None
+
+        if expected is not None and differs(late) and not differs(()):
+            name = next((name for name in late[:NAMED_WRITES] if differs([name])), late[0])
+            raise UserError(
+                f"the loss depends on {describe(name)}, which an earlier stage reads but only a later stage changes, "
+                "so the earlier stage would keep its first value; change it before the loss calls the model, or use "
+                "one stage"
+            )
+        return expected is not None
+
+    are_logs = all(holder in plan.loss_logs for holder, _ in late)
+    for calls in LATER_CALLS[-1:] if are_logs else LATER_CALLS:
+        if late and not check({name: extrapolated(*change, calls) for name, change in changes.items()}):
+            for name in late[:NAMED_WRITES]:  # one guess, such as a queue's pointer, must not hide the others
+                check({name: extrapolated(*changes[name], calls)})
+
+
+def _first_changes(recipe: Recipe, names: Collection[Name]) -> dict[Name, tuple[Any, Any]]:
+    """Return the values of these places before and after one forward; the trace follows the model's own attributes."""
+    model = recipe.module()
+    with trial_of(model, recipe.loss, recipe.conditions) as trial, seeded(0):
+        instance = Instance(recipe, model)
+        places = Places(instance, recipe.loss, trial.probe.reachable)
+        found = {name: place for name in names if name[0] not in places.of_model and (place := places.get(name))}
+
+        def read() -> list[Any]:
+            return [tree_map_only(Tensor, lambda each: each.detach().clone(), place.read()) for place in found.values()]
+
+        before = read()
+        if found:
+            segment = Segment(instance, range(len(recipe.plan.starts)), recipe.conditions.device, trial.compute)
+            _forward(trial, segment, recipe.example, 0)
+        return dict(zip(found, zip(before, read(), strict=True), strict=True))
 
 
 def working_partition(recipe: Recipe) -> str | None:
@@ -150,40 +224,51 @@ def _tolerance(recipe: Recipe) -> float:
     return TF32_TOLERANCE if recipe.conditions.device.type == "cuda" else TOLERANCE
 
 
-def _run(recipe: Recipe, model: nn.Module, starts: Sequence[int], *, training: bool) -> list[Outcome]:
-    """Run stage after stage, each from the model's original state and through all forwards, as its worker would."""
+def _run(
+    recipe: Recipe,
+    model: nn.Module,
+    starts: Sequence[int],
+    *,
+    training: bool,
+    prepare: Callable[[Places, range], None] | None = None,
+) -> list[Outcome]:
+    """Run stage after stage, each from the model's original state and through all forwards, as its worker would.
+
+    Args:
+        prepare: changes the loss's state for a stage at these positions; only one forward then runs.
+    """
     with trial_of(model, recipe.loss, recipe.conditions) as trial, seeded(0):
         instance = Instance(recipe, model)
-        forwards = range(2 if training else 1)
+        forwards = range(2 if training and prepare is None else 1)
         tensors = [recipe.example for _ in forwards]
         outcomes = [Outcome() for _ in forwards]
-        states = [(random.getstate(), np.random.get_state()) for _ in forwards]  # stages draw these one after another
         for first, stop in pairwise((*starts, len(recipe.plan.starts))):
             trial.reset(training=training)
             for number in forwards:
                 compute = partial(_compute, trial, outcomes[number])
                 segment = Segment(instance, range(first, stop), recipe.conditions.device, compute)
-                random.setstate(states[number][0])
-                np.random.set_state(states[number][1])
-                tensors[number] = _forward(trial, segment, tensors[number], partial(_reseed, trial, number))
-                states[number] = random.getstate(), np.random.get_state()
+                if prepare is not None:
+                    prepare(Places(instance, recipe.loss, trial.probe.reachable), segment.positions)
+                tensors[number] = _forward(trial, segment, tensors[number], number)
         names = {id(parameter): name for name, parameter in model.named_parameters()}
         # All stages run in this process, so a tensor that bypasses a cut in a global store still arrives. But the
         # store then holds the last forward's tensor for both forwards.
         graphs = [
             {node for node in autograd_graph([loss.grad_fn]) if not hasattr(node, "variable")} for loss, *_ in tensors
         ]
-        outcomes[0].crosses_forwards = training and not graphs[0].isdisjoint(graphs[1])
+        outcomes[0].crosses_forwards = len(graphs) > 1 and not graphs[0].isdisjoint(graphs[1])
         for outcome, (loss, *_) in zip(outcomes, tensors, strict=True):
             outcome.loss = loss.detach().float()
             outcome.paths.update({names[key]: count for key, count in _paths(loss).items() if key in names})
     return outcomes
 
 
-def _forward(trial: Trial, segment: Segment, inputs: Tensors, reseed: Callable[[int], None]) -> Tensors:
+def _forward(trial: Trial, segment: Segment, inputs: Tensors, number: int) -> Tensors:
+    reseed = partial(_reseed, trial, number)
     reseed(0)
+    seeds = UnitSeeds(reseed, number if segment.instance.plan.draws_on_host else None)
     with trial.forward(), without_collectives(segment.instance.plan.is_traced):
-        outputs = segment(trial.on_device(inputs), UnitSeeds(reseed))
+        outputs = segment(trial.on_device(inputs), seeds)
         return tuple(output if is_host_data(output) else output.clone() for output in outputs)  # may be a weight
 
 
@@ -318,7 +403,7 @@ def check_copy_is_private(recipe: Recipe, original: nn.Module, *, threads: bool)
             return result
 
         segment = Segment(Instance(recipe, copy), range(len(recipe.plan.starts)), recipe.conditions.device, compute)
-        _forward(trial, segment, recipe.example, partial(_reseed, trial, 0))
+        _forward(trial, segment, recipe.example, 0)
         trial.probe.note_writes()
         changed += [tensors[key] for key in trial.probe.written if key in tensors]
         changed += [name for name, (holder, _) in before.changes().items() if id(watched[holder]) in modules]

@@ -15,20 +15,30 @@ from pipeline.core.log import get_logger, muted
 from pipeline.core.startup import startup_phase
 from pipeline.errors import UserError, attempt
 from pipeline.models.boundary import Tensors
-from pipeline.models.global_rng import kept_generators, seeded
+from pipeline.models.forward_code import may_draw_on_host
+from pipeline.models.global_rng import kept_generators, python_and_numpy_states, seeded
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.modes import enter_training_mode, saved_modes
+from pipeline.models.probe import code_of
 from pipeline.models.quantised import prepare_for_training, warn_if_mostly_unquantised
 from pipeline.models.replay.batch import BatchFormat, Loss, check_loss, default_loss, loss_and_metrics
 from pipeline.models.replay.blocks import Recipe
 from pipeline.models.replay.check import cannot_cut, check_copy_is_private, check_cut, working_partition
 from pipeline.models.replay.chunked_head import ChunkedHead, whole_logit_bytes
 from pipeline.models.replay.errors import CannotCut
+from pipeline.models.replay.loss_state import find_writes
 from pipeline.models.replay.meta import Stored, check_has_values, fill_buffers, first_on_meta
 from pipeline.models.replay.plan import Plan
 from pipeline.models.replay.planner import empty_plan, make_plan, single_block
 from pipeline.models.replay.run import run_trial
-from pipeline.models.replay.trial import ON_CPU, Conditions, explained, keeping_if_needed, trial_of, without_collectives
+from pipeline.models.replay.trial import (
+    ON_CPU,
+    Conditions,
+    explained,
+    keeping_if_needed,
+    trial_of,
+    without_collectives,
+)
 from pipeline.models.replay.units import COPY_REMEDY, check_is_cuttable, check_is_module, copy_modules, find_units
 from pipeline.models.shared import with_all_ties
 
@@ -214,11 +224,20 @@ def _cut(
             seeded(0),
             without_collectives(options.split),
         ):
+
+            def batch() -> Any:
+                return batches.unflatten(trial.on_device(example))
+
             if options.split:
+                states = python_and_numpy_states()
                 make_plan(plan, trial, batches, loss, example, evaluates=options.evaluates)
+                has_drawn = python_and_numpy_states() != states
+                plan.draws_on_host = has_drawn or may_draw_on_host(model, code_of(loss).values())
+                changes = plan.changed
             else:
-                batch = batches.unflatten(trial.on_device(example))
-                plan.metrics = tuple(loss_and_metrics(run_trial(trial, loss, batch))[1])
+                plan.metrics = tuple(loss_and_metrics(run_trial(trial, loss, batch()))[1])
+                changes = trial.probe.python_state.changes()
+            find_writes(plan, trial, loss, batch, {holder for holder, _ in changes.values()})
             plan.named_gpus = trial.redirect.named
         return plan
 

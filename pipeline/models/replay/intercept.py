@@ -7,7 +7,7 @@ A stage cannot run a copy of the model instead, since closures, hooks and optimi
 
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import cache, partial
 from typing import Any
 
@@ -16,6 +16,8 @@ import torch.utils.checkpoint
 from torch import nn
 
 from pipeline.core import patches
+from pipeline.core.stateless_rng import draw
+from pipeline.models.global_rng import kept_python_and_numpy, seed_python_and_numpy
 
 Handler = Callable[["Unit", Callable[..., Any], Any, Any], Any]  # (unit, function, args, kwargs) -> result
 Compute = Callable[["Unit", Callable[[], Any]], Any]  # runs a unit's call, and may act before and after it
@@ -131,21 +133,41 @@ class UnitSeeds:
 
     A unit is seeded at its first call, by the number of units that were called before it.
 
+    What the code outside the units draws with torch is replayed from the tape, but every stage draws again from NumPy
+    and `random`. These are therefore seeded before and after each call, whether this stage computes it or not.
+
     Args:
-        reseed: seeds the generators for that number.
+        reseed: seeds torch's generators for that number.
+        host_seed: the forward's seed for NumPy and `random`; None leaves them alone.
 
     Attributes:
         in_checkpoints: (unit, the seed before it) -> its number, for calls inside torch.utils.checkpoint. A checkpoint
             restores the generators only at its own start, so `repeat` must seed them again.
     """
 
-    def __init__(self, reseed: Callable[[int], object]) -> None:
+    def __init__(self, reseed: Callable[[int], object] = lambda number: None, host_seed: int | None = None) -> None:
         self._reseed = reseed
+        self._host_seed = host_seed
+        self._host_parts = 0
         self._called: set[Unit] = set()
         self.in_checkpoints: dict[tuple[Unit, int], int] = {}
 
+    @contextmanager
+    def forward(self) -> Iterator[None]:
+        """Context of the forward, after which the program finds NumPy and `random` as it has left them."""
+        with nullcontext() if self._host_seed is None else kept_python_and_numpy():
+            self.seed_next_part()
+            yield
+
+    def seed_next_part(self) -> None:
+        """Seed NumPy and `random` for a unit's call, or for the code that follows one."""
+        if self._host_seed is not None:
+            seed_python_and_numpy(draw(self._host_seed, self._host_parts))
+            self._host_parts += 1
+
     def enter(self, unit: Unit, *, computes: bool = True) -> None:
         """Count a call, and seed it unless it is replayed."""
+        self.seed_next_part()
         number = len(self._called)
         self._called.add(unit)
         if computes and 0 < number < len(self._called):

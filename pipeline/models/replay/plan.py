@@ -69,6 +69,9 @@ class Plan:
         counters: the tensors of units, outside the state dict, that every forward changes.
         written: the tensors outside the state dict that a forward writes to.
         written_state: the tensors in the state dict that a forward writes to, other than the statistics of norm layers.
+        loss_writes: (holder, key, position of the last write) of the loss's state; see `loss_state.py`.
+        loss_logs: the holders among these that are growing lists of scalars.
+        draws_on_host: whether the loss or the forward may draw from the global generators of NumPy or `random`.
         evaluation_error: why the model cannot be evaluated in stages, or "" if it can; None if that was not tried.
         problem_type: what a classifier of transformers has inferred from its labels, and noted in its config.
     """
@@ -98,6 +101,9 @@ class Plan:
     evaluation_error: str | None = None
     problem_type: str | None = None
     written_state: set[str] = field(default_factory=set)
+    loss_writes: list[tuple[str, str | int | None, int]] = field(default_factory=list)
+    loss_logs: set[str] = field(default_factory=set)
+    draws_on_host: bool = False
 
     @property
     def outer_changes(self) -> list[str]:

@@ -66,7 +66,10 @@ def run_whole(tree: ModuleTree, loss: Loss, batch: Any, seeds: UnitSeeds | None,
     def call_unit(unit: Unit, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         if seeds is not None:
             seeds.enter(unit)
-        return compute(unit, partial(function, *args, **kwargs))
+        result = compute(unit, partial(function, *args, **kwargs))
+        if seeds is not None:
+            seeds.seed_next_part()
+        return result
 
     with tree.interceptor.handling(call_unit):
         return loss(tree.model, batch)
@@ -254,6 +257,8 @@ class Run(TorchFunctionMode):
                 if ".".join(filter(None, (unit.path, path, name))) not in self._plan.carried:
                     self._shell.restore_afterwards(module, name)
                 setattr(module, name, value)
+        if self._seeds is not None:
+            self._seeds.seed_next_part()
         return result
 
     def _position_of(self, unit: Unit) -> int:

@@ -89,6 +89,7 @@ from pipeline.train.loop.build_replicas import make_sync_components
 from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Split, Task, is_stream, sampler_order
 from pipeline.train.prediction_rules import changes_gradients
 from pipeline.train.saving.checkpoint_manager import CheckpointManager
+from pipeline.train.saving.loss_state import loss_states
 from pipeline.train.saving.stateful import (
     LaggedNormState,
     LossScaleState,
@@ -662,7 +663,7 @@ def _stage_states(stage: Stage) -> list[Stateful]:
     parts: list[Stateful] = [WeightsState(stage), optimizer, UpdatesState(stage)]
     if stage.options.amp is torch.float16:
         parts.append(LossScaleState(stage.updater.scaler))
-    return parts
+    return parts + loss_states(stage)
 
 
 def host_ranks(world: World) -> list[int]:

@@ -11,6 +11,7 @@
     plateau                                        best loss ...   shared; --lr-schedule plateau only
     scheduler                                      its state_dict  shared; a user's torch scheduler only
     weight average ema.<parameter or buffer>       update          shared; --model-ema only
+    loss state     loss.<place>                                    per replica; `loss_state.py`
     synchroniser   sync.<parameter>.<key>          steps ...       shared; error-feedback residuals per replica
 
 Tensors are named by parameter, so that a run with another partition finds its part. Shared state is equal on all
@@ -52,7 +53,14 @@ logger = get_logger(__name__)
 
 Shapes = Mapping[str, torch.Size]
 UNSET = "unset."  # replaces the prefix "model." for a buffer that is None
-FAMILIES = {"model": "weights", "ema": "their moving average", "optim": "the optimizer's", "sync": "the synchroniser's"}
+LOSS = "loss"
+FAMILIES = {
+    "model": "weights",
+    "ema": "their moving average",
+    "optim": "the optimizer's",
+    "sync": "the synchroniser's",
+    LOSS: "the values that the loss keeps",
+}
 
 
 class Stateful(Protocol):
@@ -186,7 +194,7 @@ def _describe(kinds: Iterable[str]) -> tuple[str, ...]:
 
 
 def kind_of(name: str) -> str:
-    """Return a tensor's kind: "model", "ema", or "optim" or "sync" with the state's key, without any "-N" suffix.
+    """Return a tensor's kind: "model", "ema", "loss", or "optim" or "sync" with the state's key, without any "-N".
 
     >>> kind_of("model.conv1.weight"), kind_of("optim.conv1.weight.exp_avg"), kind_of("sync.conv1.weight.sums-2")
     ('model', 'optim.exp_avg', 'sync.sums')
@@ -196,6 +204,8 @@ def kind_of(name: str) -> str:
     if name.startswith(AVERAGE):
         return "ema"
     family = name.partition(".")[0]
+    if family == LOSS:
+        return LOSS
     numbered_key = name.rpartition(".")[2]
     key = numbered_key.partition("-")[0]
     return f"{family}.{key}"
