@@ -211,6 +211,11 @@ EARLY_BACKWARD = Patch(
     "config.force_non_lazy_backward_lowering",
     "A backward that fails to compile must fail in the forward, where `--auto-compile` can still run eager code.",
 )
+KNOWN_MASKS = Patch(
+    "transformers",
+    "masking_utils.is_tracing",
+    "While a CUDA graph is captured, a mask without padding would become a dense one, and attention a slower kernel.",
+)
 GLOBAL_OPTIMIZER_HOOKS = Patch(
     "torch",
     "optimizer._global_optimizer_pre_hooks optimizer._global_optimizer_post_hooks",

@@ -5,12 +5,13 @@ libraries are inspected only where they are a layer's data, such as the scales o
 objects, such as a log writer, may have threads of their own.
 """
 
+import dis
 import random
 import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import is_dataclass
-from functools import partial
+from functools import cache, partial
 from itertools import chain
 from operator import is_
 from types import CellType, CodeType, FunctionType, MethodType, SimpleNamespace
@@ -201,7 +202,7 @@ def _referred_by_code(name: str, value: Any) -> Iterator[tuple[str, Any]]:
         yield from zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
         yield from ((name, default) for default in value.__defaults__ or ())
         if is_users_file(value.__code__.co_filename):
-            names = dict.fromkeys(names_in(value.__code__))
+            names = globals_in(value.__code__)
             yield from (
                 (variable, Variable(value.__globals__, variable)) for variable in names if variable in value.__globals__
             )
@@ -221,6 +222,17 @@ def names_in(code: CodeType) -> Iterator[str]:
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from names_in(constant)
+
+
+@cache
+def globals_in(code: CodeType) -> tuple[str, ...]:
+    """Return the globals that code and its inner functions name."""
+    instructions = dis.get_instructions(code)
+    names = [each.argval for each in instructions if each.opname.endswith(("_GLOBAL", "_GLOBALS", "LOAD_NAME"))]
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            names += globals_in(constant)
+    return tuple(dict.fromkeys(names))
 
 
 def _joined(path: str, name: object) -> str:

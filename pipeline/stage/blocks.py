@@ -20,10 +20,16 @@ class GraphOptions:
 
     Attributes:
         microbatches: per batch; a short last batch runs that many eagerly.
+        is_automatic: whether heturun has chosen graphs, and so must decline those that may be slower.
+        is_code_known: whether the passes run none of the user's code, and so need no checks after their capture.
+        settle_transfers: waits, with a deadline, for the transfers that the GPU has been given.
     """
 
     microbatches: int = 1
+    is_automatic: bool = False
+    is_code_known: bool = False
     waiter: DeviceWaiter = DEFAULT_WAITER
+    settle_transfers: Callable[[], None] = lambda: None
 
 
 @dataclass(frozen=True, kw_only=True)

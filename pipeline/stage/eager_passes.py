@@ -77,8 +77,8 @@ class EagerPasses:
     def expect_changes(self) -> None:
         """Note that other code, such as a callback, may change the model before the next pass."""
 
-    def updated(self) -> None:
-        """Note that the optimiser has made a step."""
+    def updated(self, step: int) -> None:
+        """Note that the optimiser has made the run's `step`th step."""
 
     def close(self) -> None:
         """Free what only further passes would need."""

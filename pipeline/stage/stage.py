@@ -149,7 +149,7 @@ class Stage:
     def update(self, learning_rate: float) -> None:
         """Step the optimiser on the newest weights, and clear the gradients."""
         self.updater.step(learning_rate)
-        self.passes.updated()
+        self.passes.updated(self.updater.updates + self.updater.skipped_updates)
 
     def evaluate(self, inputs: Tensors, targets: Tensors = (), *, chunk: int = 0) -> Tensors:
         """Run a forward with the newest weights and without gradients; the last stage adds to its metric sums."""

@@ -40,12 +40,13 @@ class Layer(nn.Module):
         return self.extra(self, self.inner(hidden).tanh() * self.scale)
 
 
-def middle_stage(extra, *, graphs, window=3, compile=False):
+def middle_stage(extra, *, graphs, window=3, compile=False, **graph_options):
     """Return the second of three stages; it has two layers, of which the last has the `extra`."""
     extras = [plain, plain, extra, plain]
     blocks = tuple(Block(str(n), f"{n}.", partial(Layer, extra)) for n, extra in enumerate(extras))
     model = LayeredModel("layers", blocks, 0, 0, lambda size: (torch.zeros(size, WIDTH),))
-    options = StageOptions(graphs=GraphOptions() if graphs else None, compile=compile, compile_backend="aot_eager")
+    graphs = GraphOptions(**graph_options) if graphs else None
+    options = StageOptions(graphs=graphs, compile=compile, compile_backend="aot_eager")
     sgd = partial(torch.optim.SGD, lr=0.1, momentum=0.9)
     return make_stage(
         model, (1, 2, 1), 1, sgd, seed=3, criterion=None, in_flight={1: window}, device=GPU, options=options
@@ -103,6 +104,11 @@ def counts_in_a_closure():
     return lambda layer, hidden: calls.append(1) or hidden / len(calls)
 
 
+def counts_in_c():
+    calls = itertools.count(1)
+    return lambda layer, hidden: hidden * next(calls)
+
+
 def differs_in_a_capture(layer, hidden):
     return hidden * (1.01 if torch.cuda.is_current_stream_capturing() else 1.0)
 
@@ -145,6 +151,7 @@ OBSTACLES = {
     "NumPy": (lambda: lambda layer, hidden: hidden * np.random.rand(), "random numbers on the CPU"),
     "attribute": (lambda: counts_in_an_attribute, "its passes change 2.scale"),
     "closure": (counts_in_a_closure, "its passes change calls"),
+    "object in C": (counts_in_c, "its code uses calls, in which"),
     "read": (lambda: lambda layer, hidden: hidden / hidden.abs().max().item(), "its capture failed"),
     "frozen number": (lambda: differs_in_a_capture, "a replay differs"),
     "error": (lambda: fails_in_a_capture(ValueError("no")), "its capture failed (no)"),
@@ -240,8 +247,7 @@ def try_planted_faults():
         cloned = backward(self, microbatch, gradients, chunk)
         return cloned if replay is None else tuple(replay.pair.gradients.of_inputs)
 
-    hidden_count = itertools.count(1)
-    found = {"a hidden counter": compared(lambda: lambda layer, hidden: hidden * next(hidden_count))[1:]}
+    found = {}
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(passes.GraphedPasses, "backward", without_clones)
         found["an overwritten message"] = compared(lambda: plain)[0]
@@ -258,7 +264,6 @@ def try_planted_faults():
 
 def test_the_simulated_gpu_shows_faults_that_are_planted_in_the_graphs():
     found = simulated_gpu.run(try_planted_faults)
-    assert found.pop("a hidden counter") == (0, "a replay differs from an eager pass")
     assert found == dict.fromkeys(
         ["an overwritten message", "a stale address", "a frozen number", "a stale version"], False
     )

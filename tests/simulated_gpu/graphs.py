@@ -103,6 +103,9 @@ class CUDAGraph:
         if self._is_broken:
             raise RuntimeError("CUDA error: operation failed due to a previous error during capture")
 
+    def reset(self):
+        self._kernels = None
+
     def replay(self):
         generator = kernels.generators[self._stream.device.index]
         own_state = generator.state

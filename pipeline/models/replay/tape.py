@@ -40,6 +40,7 @@ class StageHeader(NamedTuple):
         tensor_numbers, have_graphs: for each result that is sent, its number and whether it needs a gradient.
         batch_tree, batch_paths: as in `structure.Described`.
         travels_everywhere: for each of the batch's tensors, whether it goes to every stage.
+        constant_paths: the batch's masks of ones and plain positions, for CUDA graphs; None if no stage has looked.
     """
 
     events: Sequence[Sequence[Any]]
@@ -48,6 +49,7 @@ class StageHeader(NamedTuple):
     batch_tree: Node
     batch_paths: list[str]
     travels_everywhere: list[bool]
+    constant_paths: Sequence[str] | None = None
 
     def encode(self) -> Tensor:
         return to_host_data(self)

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from pipeline.models.criterion import TensorSums
 from pipeline.models.labels import LabelCheck
+from pipeline.stage.graphs.constant_inputs import Constants
 from pipeline.stage.graphs.seeds import GraphSeeds
 from pipeline.transport.protocol import Tensors
 
@@ -24,11 +25,16 @@ Layout = tuple[object, ...]  # all that a graph fixes of its inputs
 
 
 class Given(NamedTuple):
-    """What a forward is given: a stage's inputs, and the last stage's targets and loss normalisers."""
+    """What a forward is given: a stage's inputs, and the last stage's targets and loss normalisers.
+
+    Attributes:
+        constants: the inputs whose values follow from their shapes.
+    """
 
     inputs: Tensors
     targets: Tensors
     counts: Tensors
+    constants: Constants = ()
 
     @property
     def tensors(self) -> Tensors:
@@ -36,14 +42,15 @@ class Given(NamedTuple):
 
     @property
     def layout(self) -> Layout:
-        """The tensors' shapes, strides and dtypes; for those in host memory, their values too."""
-        return tuple(
+        """The tensors' shapes, strides and dtypes; for constants and those in host memory, their values too."""
+        return self.constants + tuple(
             (tensor.shape, tensor.stride(), tensor.dtype, None if tensor.is_cuda else tuple(tensor.flatten().tolist()))
             for tensor in self.tensors
         )
 
     def cloned(self) -> Given:
-        return Given(*(tuple(tensor.clone() for tensor in tensors) for tensors in self))
+        inputs, targets, counts = (tuple(tensor.clone() for tensor in tensors) for tensors in self[:3])
+        return Given(inputs, targets, counts, self.constants)
 
 
 class Gradients(NamedTuple):

@@ -5,11 +5,15 @@
 
 A stage captures after its first update, when cuDNN has chosen its kernels and the optimiser has its state. It captures
 only inputs whose layout recurs. If a capture fails, or the model keeps changing, the stage stays eager for good.
+
+The watch finds changes after every update, but only in the state that it can reach. So a stage with the user's code
+also tries a micro-batch eagerly from time to time, and gives up its graphs if that calls other operators or numbers.
 """
 
 import traceback
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from time import perf_counter
 from typing import Any, NamedTuple, override
 
@@ -27,7 +31,9 @@ from pipeline.models.tensor_access import hook_tables
 from pipeline.stage.chunk import Chunk, InFlight
 from pipeline.stage.eager_passes import EagerPasses, as_leaves
 from pipeline.stage.graphs.capture import CHANGING_GRADIENTS, Captures, NotCapturable
+from pipeline.stage.graphs.constant_inputs import Constants, find_constants, with_constants
 from pipeline.stage.graphs.pair import Given, GraphPair, Layout
+from pipeline.stage.graphs.watch import StageState
 from pipeline.stage.rng import GENERATOR_LOCK, Seeds
 from pipeline.transport.protocol import Tensors
 
@@ -39,6 +45,8 @@ MAX_LAYOUTS = 4  # per chunk
 MAX_PAIRS = 64
 SHORT_LIFE = 16  # updates; graphs that a change of the model outdates sooner have not repaid their capture
 MAX_SHORT_LIVES = 2
+MIN_CHECK_INTERVAL = 4  # updates between two eager trials of a layout; the interval grows with the graphs' age
+MAX_CHECK_INTERVAL = 100
 
 
 class _Replay(NamedTuple):
@@ -72,6 +80,10 @@ class GraphedPasses(EagerPasses):
         self._updates = 0
         self._captured_at = 0  # `_updates` when `_captures` was made
         self._short_lives = 0
+        self._checked_at: dict[tuple[int, Layout], int] = {}  # `_updates` when a layout's graphs were last known right
+        self._step = 0  # the run's count of updates, which includes those before a resume
+        self._has_named_kernels = False
+        self._stream = torch.cuda.Stream(self._device)  # type: ignore[no-untyped-call]
         self._loss_scale = (1.0, torch.ones((), device=self._device))
 
     @override
@@ -79,8 +91,9 @@ class GraphedPasses(EagerPasses):
         self._may_have_changed = True
 
     @override
-    def updated(self) -> None:
+    def updated(self, step: int) -> None:
         self._updates += 1
+        self._step = step
 
     @override
     def close(self) -> None:
@@ -93,11 +106,28 @@ class GraphedPasses(EagerPasses):
     def forward(
         self, microbatch: int, inputs: Tensors, targets: Tensors, counts: Any, chunk: int, name: int
     ) -> Tensors:
+        local = self._chunks[chunk]
+        if local.segment is None or active_recorder() is not None:
+            return self._forward(microbatch, inputs, targets, counts, chunk, name, ())
+        constants = find_constants(local.segment.instance.recipe.batches, inputs, is_first=local.first)
+        outputs = self._forward(microbatch, inputs, targets, counts, chunk, name, constants)
+        return outputs if local.criterion is not None else with_constants(outputs, constants)
+
+    def _forward(
+        self,
+        microbatch: int,
+        inputs: Tensors,
+        targets: Tensors,
+        counts: Any,
+        chunk: int,
+        name: int,
+        constants: Constants,
+    ) -> Tensors:
         self._drop_outdated()
         if self.eager_reason is not None or self._is_outdated or active_recorder() is not None:
             return super().forward(microbatch, inputs, targets, counts, chunk, name)
         local = self._chunks[chunk]
-        given = Given(self._on_device(inputs, local), targets, tuple(counts or ()))
+        given = Given(self._on_device(inputs, local), targets, tuple(counts or ()), constants)
         busy = {replay.lane for (other, _), replay in self._replays.items() if other == chunk}
         lane = next(lane for lane in range(len(busy) + 1) if lane not in busy)
         self.paused_s += self._weights.reach()
@@ -167,11 +197,14 @@ class GraphedPasses(EagerPasses):
     def _repeat_eagerly(self, local: Chunk, entry: InFlight, given: Given, captures: Captures) -> None:
         """Give a replayed micro-batch an autograd graph, by running its forward again without a trace."""
         entry.inputs = as_leaves(given.cloned().inputs, local)
-        with self._state.lock, kept_generators(self._device):
-            restore = captures.forward_state.save()
-            with self._tied.installed(entry.loans), self._weights.installed(entry.version):
-                entry.outputs, _ = self._compute(local, entry, entry.inputs, self._seeds_of(entry))
-            restore()
+        with (
+            self._state.lock,
+            kept_generators(self._device),
+            captures.leaving_no_trace(),
+            self._tied.installed(entry.loans),
+            self._weights.installed(entry.version),
+        ):
+            entry.outputs, _ = self._compute(local, entry, entry.inputs, self._seeds_of(entry))
 
     # --- capturing
 
@@ -183,17 +216,22 @@ class GraphedPasses(EagerPasses):
         pairs = {} if self._captures is None else self._captures.pairs
         lanes = pairs.get((chunk, layout))
         if lanes is not None and lane in lanes:
-            return lanes[lane]
+            if not self._is_check_due(chunk, layout):
+                return lanes[lane]
+            return self._attempt(partial(self._check, chunk, lanes[lane], given, entry))
         if not self._updates or sum(map(len, pairs.values())) >= MAX_PAIRS:
             return None
         if lanes is None and (
             recent.count(layout) < RECURRENCES or sum(key[0] == chunk for key in pairs) >= MAX_LAYOUTS
         ):
             return None
+        return self._attempt(partial(self._capture, chunk, lane, given, entry))
 
+    def _attempt(self, trials: Callable[[], GraphPair | None]) -> GraphPair | None:
+        """Return the result of a capture or a check, whose time is not the pass's; None if it fails."""
         began = perf_counter()
         try:
-            return self._capture(chunk, lane, given, entry)
+            return trials()
         except NotCapturable as obstacle:
             self._give_up(str(obstacle))
         except torch.OutOfMemoryError:
@@ -215,6 +253,12 @@ class GraphedPasses(EagerPasses):
         captures.weights.load(entry)
         with self._state.lock, GENERATOR_LOCK:
             pair = captures.capture(chunk, lane, given, self._seeds_of(entry).seed_of, self._unused[chunk])
+        self._checked_at.setdefault((chunk, given.layout), self._updates)
+        other_kernels = captures.references[chunk, given.layout].other_kernels
+        if other_kernels is not None and not self._has_named_kernels:
+            self._has_named_kernels = True
+            who = self._graph_options.waiter.who
+            logger.warning(f"warning: the CUDA graphs of {who} may be slower than eager passes, since {other_kernels}")
 
         # A short batch runs eagerly beside the pools; where shapes vary, any micro-batch in flight may.
         window = self._chunks[chunk].window
@@ -229,16 +273,21 @@ class GraphedPasses(EagerPasses):
             raise NotCapturable("its layers use activation checkpointing")
         if self._weights.has_users_hooks() or any(any(hook_tables(loan.leaf)) for loan in self._tied.borrowed):
             raise NotCapturable("its parameters have gradient hooks")
+        state = _state_of(self._chunks)
+        if state.opaque is not None:
+            raise NotCapturable(f"its code uses {state.opaque}, in which heturun could not notice a change")
         self._captured_at = self._updates
+        self._checked_at.clear()
         return Captures(
             self._chunks,
             self._weights,
             self._tied,
             self._compute_given,
-            _reachable_from(self._chunks),
+            state,
             device=self._device,
             amp=self._options.amp,
-            waiter=self._graph_options.waiter,
+            stream=self._stream,
+            options=self._graph_options,
         )
 
     def _compute_given(self, local: Chunk, given: Given, seeds: Seeds) -> tuple[Tensors, TensorSums]:
@@ -249,6 +298,28 @@ class GraphedPasses(EagerPasses):
         return result
 
     # --- going back to eager passes
+
+    def _is_check_due(self, chunk: int, layout: Layout) -> bool:
+        if self._graph_options.is_code_known:
+            return False
+        checked_at = self._checked_at[chunk, layout]
+        interval = min(max(checked_at - self._captured_at, MIN_CHECK_INTERVAL), MAX_CHECK_INTERVAL)
+        return self._updates >= checked_at + interval
+
+    def _check(self, chunk: int, pair: GraphPair, given: Given, entry: InFlight) -> GraphPair | None:
+        """Return `pair` if an eager trial of this micro-batch still does what its graphs do."""
+        assert self._captures is not None
+        self._captures.weights.load(entry)
+        try:
+            with self._state.lock, GENERATOR_LOCK:
+                self._captures.check(chunk, pair, given)
+        except NotCapturable as difference:
+            first_doubtful = self._step - (self._updates - min(self._checked_at.values())) + 1
+            doubt = f"its graphs have missed that change, so the updates from {first_doubtful:,} on may be wrong"
+            self._give_up(str(difference), doubt=doubt)
+            return None
+        self._checked_at[chunk, given.layout] = self._updates
+        return pair
 
     def _drop_outdated(self) -> None:
         """Stop using graphs that no longer match the model, and free them once none is in flight."""
@@ -269,21 +340,29 @@ class GraphedPasses(EagerPasses):
         if self._is_outdated and not self._replays:
             self._is_outdated = False
             self._captures = None
+            captures.close()
             del captures
-            self._graph_options.waiter.wait_stream(torch.cuda.current_stream(self._device), "its last graphs")
             torch.cuda.empty_cache()
 
-    def _give_up(self, reason: str) -> None:
+    def _give_up(self, reason: str, *, doubt: str | None = None) -> None:
         if self.eager_reason is None:
-            logger.info(f"{self._graph_options.waiter.who} runs without CUDA graphs, since {reason}")
+            line = f"{self._graph_options.waiter.who} runs without CUDA graphs, since {reason}"
+            if doubt is None:
+                logger.info(line)
+            else:
+                logger.warning(f"warning: {line}; {doubt}")
             self.eager_reason = reason
         self._is_outdated = self._captures is not None
 
 
-def _reachable_from(chunks: Sequence[Chunk]) -> Reachable:
+def _state_of(chunks: Sequence[Chunk]) -> StageState:
     """Return the modules of these chunks, and what their code, their hooks and the loss refer to."""
     segments = [chunk.segment for chunk in chunks if chunk.segment is not None]
     if segments:
-        return segments[0].reachable([unit for segment in segments for unit in segment.units], code=True)
+        instance = segments[0].instance
+        reachable = segments[0].reachable([unit for segment in segments for unit in segment.units], code=True)
+        elsewhere = set(map(id, instance.model.modules())) - reachable.modules.keys()
+        return StageState(reachable, {"the loss": instance.recipe.loss}, elsewhere)
     blocks = nn.ModuleDict({str(block.index): block.module for chunk in chunks for block in chunk.blocks})
-    return Reachable(blocks, {"loss": chunks[-1].criterion})
+    criterion = next((chunk.criterion for chunk in chunks if chunk.criterion is not None), None)
+    return StageState(Reachable(blocks, {"loss": criterion}), {"the loss": criterion})

@@ -1,44 +1,117 @@
 """Find the changes to a model that a replay would miss: of attributes, hooks, variables and tensors' addresses."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any
 
+import numpy as np
+import torch
 from torch import Tensor
 
 from pipeline.models.python_state import PythonState, Reachable
+from pipeline.stage.graphs.named_state import MAX_ELEMENTS, Computed, NamedState, fingerprint
+
+_HOOK_KINDS = ("forward_pre_hooks", "forward_hooks", "backward_pre_hooks", "backward_hooks")
+
+
+class StageState:
+    """All that a stage's passes can reach: the state of its modules, and whatever the user's code names.
+
+    Args:
+        reachable: the state of the stage's modules and of its loss.
+        code: name -> a function that the passes call besides the modules.
+        elsewhere: the ids of the modules that other stages run.
+
+    Attributes:
+        holders, tensors, arrays: as in `Reachable`.
+        further_holders: the holders that `reachable` lacks.
+        writable: the tensors that a kernel may write without saying so: buffers, and those that the code names.
+        opaque: the name of something that the code reads and that cannot be compared, or None.
+    """
+
+    def __init__(self, reachable: Reachable, code: Mapping[str, Any], elsewhere: Collection[int] = ()) -> None:
+        tables = {f"global_{kind}": vars(torch.nn.modules.module)[f"_global_{kind}"] for kind in _HOOK_KINDS}
+        hooks = {f"{name}[{key}]": hook for name, table in tables.items() for key, hook in table.items()}
+        named = NamedState(reachable.modules, {**code, **hooks}, elsewhere)
+        outside = Reachable(None, named.modules, functions=False)
+        self.reachable = reachable
+        self.further_holders = named.holders | outside.holders | tables
+        self.computed = named.computed
+        self.tensors = named.tensors | outside.tensors | reachable.tensors
+        self.arrays = named.arrays | outside.arrays | reachable.arrays
+        self.opaque = named.opaque
+        modules = [module for _, module in (reachable.modules | outside.modules).values()]
+        buffers = [buffer for module in modules for buffer in module.buffers(recurse=False)]
+        tensors = (*buffers, *(tensor for _, tensor in named.tensors.values()))
+        self.writable = [tensor for tensor in tensors if type(tensor) is Tensor and _is_plain(tensor)]
+
+    def save_further(self) -> Callable[[], None]:
+        """Return a function that restores the Python state that a `ForwardState` of `reachable` leaves out."""
+        python_state = PythonState(self.further_holders)
+        arrays = [(array, array.copy()) for _, array in self.arrays.values() if _is_small(array)]
+        values = [(computed, computed.value()) for computed in self.computed]
+
+        def restore() -> None:
+            python_state.restore()
+            for array, before in arrays:
+                if array.tobytes() != before.tobytes():
+                    np.copyto(array, before)
+            for computed, value in values:
+                if computed.write is not None and fingerprint(computed.value()) != fingerprint(value):
+                    with suppress(AttributeError, TypeError):  # it can only be read
+                        computed.write(value)
+
+        return restore
 
 
 class ModelWatch:
-    """The Python state that a forward can reach, as it was when this object was made.
+    """The state that a stage's passes can reach, as it was when this object was made.
 
     Args:
         versioned: the parameters whose address changes with the version of the weights.
     """
 
-    def __init__(self, reachable: Reachable, versioned: Iterable[Tensor]) -> None:
-        self._python_state = PythonState(reachable.holders)
+    def __init__(self, state: StageState, versioned: Iterable[Tensor]) -> None:
+        self._python_states = PythonState(state.reachable.holders), PythonState(state.further_holders)
         self._versioned = list(versioned)
         skipped = set(map(id, self._versioned))
-        others = [named for key, named in reachable.tensors.items() if key not in skipped and _is_plain(named[1])]
+        others = [named for key, named in state.tensors.items() if key not in skipped and _is_plain(named[1])]
         self._names = [name for name, _ in others]
         self._others = [tensor for _, tensor in others]
         self._memory = [tensor.detach() for tensor in self._others]  # a graph in flight may still read a replaced one
         self._places = list(map(_place, self._others))
         self._training = list(map(_training, self._versioned))
+        on_host = [*state.arrays.values(), *(named for named in others if named[1].is_cpu)]
+        computed = [*state.computed, *(Computed(name, partial(_itself, value)) for name, value in on_host)]
+        self._values = [(each, fingerprint(each.value())) for each in computed]
 
     def change(self) -> str | None:
         """Return the name of something that has changed, or None."""
-        for name in self._python_state.changes():
-            return name
+        for python_state in self._python_states:
+            for name in python_state.changes():
+                return name
         for name, tensor, place in zip(self._names, self._others, self._places, strict=True):
             if _place(tensor) != place:
                 return name
+        for computed, before in self._values:
+            if fingerprint(computed.value()) != before:
+                return computed.name
         if list(map(_training, self._versioned)) != self._training:
             return "a parameter's hooks or requires_grad"
         return None
 
 
+def _itself(value: Any) -> Any:
+    return value
+
+
+def _is_small(array: np.ndarray[Any, Any]) -> bool:
+    return array.size <= MAX_ELEMENTS
+
+
 def _is_plain(tensor: Tensor) -> bool:
-    return (tensor.is_cuda or tensor.is_cpu) and not tensor.is_sparse and not tensor.is_inference()
+    return (tensor.is_cuda or tensor.is_cpu) and tensor.layout is torch.strided and not tensor.is_inference()
 
 
 def _place(tensor: Tensor) -> tuple[int, bool, int]:

@@ -105,6 +105,8 @@ def why_unknown(settings: Settings, task: Task) -> str:
     for module in model.recipe.template.modules():
         if type(module).__module__.partition(".")[0] not in LIBRARIES or "forward" in vars(module):
             return f"{type(module).__name__} is not a plain class of torch or transformers{remedy}"
+        if hasattr(module, "num_experts"):
+            return f"a mixture of experts may take slower kernels in a graph{remedy}"
         tables = [module._forward_pre_hooks, module._forward_hooks, module._backward_pre_hooks, module._backward_hooks]
         tables += [table for parameter in module.parameters(recurse=False) for table in hook_tables(parameter)]
         hooks = [hook for table in tables for hook in table.values()]

@@ -75,6 +75,7 @@ from pipeline.train.checks.compiled import check_compiled
 from pipeline.train.checks.precision import check_16_bit_updates
 from pipeline.train.checks.sections import check_sections
 from pipeline.train.choices.compile import is_meant_for
+from pipeline.train.choices.graphs import why_unknown
 from pipeline.train.choices.layout_costs import uses_graphs
 from pipeline.train.emulated import emulated_device
 from pipeline.train.evaluation.evaluator import Evaluator
@@ -532,7 +533,13 @@ class Worker(ABC):
         sizes = self.plan.batch.sizes
         graphs = None
         if uses_graphs(settings) and self.world.device.type == "cuda":
-            graphs = GraphOptions(microbatches=self.plan.microbatches, waiter=device_waiter(self.world))
+            graphs = GraphOptions(
+                microbatches=self.plan.microbatches,
+                is_automatic=self.plan.decisions.asked.cuda_graphs == "auto",
+                is_code_known=not why_unknown(settings, self.task),
+                waiter=device_waiter(self.world),
+                settle_transfers=self.transport.settle,
+            )
         backend = self._programs_backend()
         options = StageOptions(
             name=f"stage {self.world.stage} of pipeline {self.world.pipeline}",
