@@ -60,6 +60,7 @@ __all__ = [
     "is_alias_of",
     "is_caching_parametrisations",
     "is_fake",
+    "is_in_dispatch_mode",
     "is_forward_ad_active",
     "is_in_backward",
     "is_jit_tracing",
@@ -170,6 +171,11 @@ def without_mode(mode: TorchFunctionMode) -> AbstractContextManager[object]:
     if _get_current_function_mode() is mode:  # type: ignore[no-untyped-call]
         return _pop_mode_temporarily()
     return nullcontext()
+
+
+def is_in_dispatch_mode() -> bool:
+    """Whether this thread runs under a `TorchDispatchMode`."""
+    return bool(private(_C, "_len_torch_dispatch_stack")())
 
 
 def has_kernel(operator: Any, dispatch_key: str) -> bool:

@@ -11,7 +11,7 @@ import torch
 
 from pipeline.core import patches
 from pipeline.models.tensor_access import tensors_in
-from pipeline.torch_internals import compiled_frames, import_dynamo
+from pipeline.torch_internals import compiled_frames, import_dynamo, is_in_dispatch_mode
 
 MAX_VARIANTS = 128  # per class of block: widths x train or eval x fixed or dynamic
 MAX_FIXED_SHAPES = 2
@@ -73,6 +73,8 @@ class CompiledBlock:
         return result
 
     def _is_fixed(self, shapes: list[torch.Size]) -> bool:
+        if is_in_dispatch_mode() and self._fixed_shapes:  # the trials of CUDA graphs must meet the same code each time
+            return shapes in self._fixed_shapes
         self._repeats = self._repeats + 1 if shapes == self._last_shapes else 1
         self._last_shapes = shapes
         if shapes in self._fixed_shapes:

@@ -9,9 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from pipeline.checkpointing.resume import ResumeState
-from pipeline.core.config.base import FIT
 from pipeline.core.log import get_logger
-from pipeline.core.plugins import is_plugin
 from pipeline.errors import UserError, attempt
 from pipeline.models.profile_file import DeviceCosts, Profile, TiedSize
 from pipeline.models.profiler import tied_size
@@ -23,6 +21,7 @@ from pipeline.planning.balance import MAX_LOAD
 from pipeline.replicas.collectives import Collectives
 from pipeline.settings import Settings
 from pipeline.stage.rng import GENERATOR_LOCK
+from pipeline.train.choices.compile import is_built_in
 from pipeline.train.choices.layout_costs import graphs_obstacle, layout_costs
 from pipeline.train.choices.partitioning import (
     balance,
@@ -96,8 +95,7 @@ def why_unknown(settings: Settings, task: Task) -> str:
     model = task.model
     remedy = "; --cuda-graphs on tries them"
     if not isinstance(model, CutModel):
-        is_of_zoo = settings.task != FIT and not is_plugin(settings.model) and settings.loss is None
-        return "" if is_of_zoo else f"the model or its loss is not built in{remedy}"
+        return "" if is_built_in(settings, task) else f"the model or its loss is not built in{remedy}"
     if model.recipe.loss is not default_loss:
         return f"the loss is not the model's own{remedy}"
     if task.train is None or task.evaluation.callbacks or task.on_epoch_end is not None:
