@@ -13,11 +13,12 @@ from pipeline.stage.stage import Stage
 from tests import cuda_stand_in, simulated_gpu
 from tests.conftest import thorough
 from tests.gpu import test_graphed_passes as layers
+from tests.simulated_gpu import kernels
 
 pytestmark = [pytest.mark.integration, pytest.mark.xdist_group("simulated_gpu")]
 
 LENGTH = 8
-PARTITIONS = {"llama": "2,1,2", "gpt2": "3,1,2", "bert": "2,1,1"}
+PARTITIONS = {"llama": "2,1,2", "gpt2": "3,1,2", "bert": "2,3,2"}
 BACKEND = {"backend": "aot_eager"}  # the stand-in runs no kernel of Triton's
 
 
@@ -123,11 +124,7 @@ def test_torch_chooses_the_same_kernel_in_a_capture_or_the_stage_says_so():
 
 
 def attend(layer, hidden):
-    return (
-        hidden @ torch.eye(hidden.shape[1], device=hidden.device)
-        if torch.cuda.is_current_stream_capturing()
-        else hidden
-    )
+    return hidden if kernels.capture is None else hidden @ torch.eye(hidden.shape[1], device=hidden.device)
 
 
 def erased_after_a_capture():

@@ -61,7 +61,7 @@ _VALUES = (
     *(bool, int, float, complex, str, bytes, type(None), EllipsisType, range, slice, Enum, PurePath, np.generic),
     *(np.dtype, torch.dtype, torch.device, torch.layout, torch.memory_format, torch.finfo, torch.iinfo),
 )
-_IGNORED = (*GENERATORS, logging.Logger)  # a trial notices a draw, and no result depends on a log
+_IGNORED = (*GENERATORS, logging.Logger, BaseException)  # a trial notices a draw; no result depends on the others
 _KERNEL_LIBRARIES = ("torch", "numpy", "triton", "typing")
 _OUTSIDE_WORLD = ("time", "posix", "_io")  # modules whose functions read the clock or files
 _CALLED_IMPLICITLY = frozenset({"__call__", "__getitem__", "__next__", "__float__", "__int__", "__len__"})
@@ -327,7 +327,8 @@ class NamedState:
             keys = list(range(len(collection)))
             self.computed.append(Computed(f"the length of {name}", partial(len, collection)))
         for key in keys:
-            read, write = partial(getitem, collection, key), partial(setitem, collection, key)
+            read = partial(getitem, collection, key)
+            write = partial(setitem, collection, key)
             yield from self._compute(Computed(f"{name}[{key!r:.40}]", read, write), further)
 
     def _compute(self, computed: Computed, further: Names) -> _Found:
@@ -414,7 +415,7 @@ def _is_called_by_others(kind: type, method: str) -> bool:
 
 def _has_hidden_state(kind: type) -> bool:
     """Whether a class is written in C, and its objects have fields that can change."""
-    if kind.__hash__ not in (None, object.__hash__) and kind.__flags__ & _IMMUTABLE_TYPE:
+    if vars(kind).get("__hash__") is not None and kind.__flags__ & _IMMUTABLE_TYPE:  # it is hashed by its value
         return False
     for base in kind.__mro__:
         is_in_c = base.__flags__ & _IMMUTABLE_TYPE or type(vars(base).get("__new__")) is BuiltinFunctionType

@@ -88,7 +88,7 @@ class Operators(PassMode):
         return None
 
 
-class TrialOperators(Operators):
+class TrialOperators(Operators):  # type: ignore[no-untyped-call]
     """Also keeps the values that operators overwrite in tensors from before the pass.
 
     Args:
@@ -119,7 +119,7 @@ class TrialOperators(Operators):
         return written
 
 
-class CapturedOperators(Operators):
+class CapturedOperators(Operators):  # type: ignore[no-untyped-call]
     """Also keeps the tensors that an extension may have filled.
 
     A kernel that ignores the current stream runs once during the capture, and is missing from the graph.
