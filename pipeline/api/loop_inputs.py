@@ -184,6 +184,9 @@ class LoopInputs:
         microbatches = self._job.batch.microbatches[self._job.world.pipeline]
         min_samples = self._job.least_samples
         parts = split_batch(batch, microbatches, min_samples=min_samples, origin=self._passes.batch)
+        counts = self._job.data.counts
+        if counts is not None and self._job.checks_batches and not counts.are_proportional(parts):
+            return [(batch, sum(samples for _, samples in parts))]
         if len(parts) != 1 or self._has_warned_unsplit:
             return parts
         _, samples = parts[0]

@@ -154,15 +154,24 @@ class _ScriptLossTest:
         model = task.model
         if isinstance(model, CutModel):
             size = settings.nominal_batch_size
-            found = find_in_cut_model(model.recipe, self._samples, batch_size=size, is_built_in=self.loss is None)
+            found = find_in_cut_model(
+                model.recipe,
+                self._samples,
+                batch_size=size,
+                microbatches=settings.num_microbatches,
+                is_built_in=self.loss is None,
+            )
         else:
             loss = self.loss or partial(_summed_criterion, task.criterion)
             test = MeanTest(_WholeBlocks(model), loss, ON_CPU)
             test.is_known = self.loss is None
+            test.real_sizes = (settings.nominal_batch_size,)
             found = test.find(self._samples)
         if found.mean in (Mean.UNTESTED, Mean.RANDOM) and normalises_batches(model):
             found = replace(found, coupling_layer=BATCH_NORM.reason)
-        if found.mean.is_mean and found.count is not None and found.count.key != 1:  # only labels can be counted
+        if (
+            found.mean.is_mean and found.count is not None and (found.count.key, found.count.mask) != (1, None)
+        ):  # only labels can be counted
             found = replace(found, mean=Mean.NONE)
         return found.to_values()
 
@@ -183,7 +192,9 @@ class _ScriptLossTest:
             self.counter.found = found.count
         uneven = self.counter.is_uneven
         task = with_finding(task, found, settings, uneven=uneven, logs=uneven, pipeline=pipeline, pipelines=pipelines)
-        if found.coupling == BATCH_NORM and not is_plugin(settings.model):  # built-in models have a rule of their own
+        if found.coupling.reason == BATCH_NORM.reason and not is_plugin(
+            settings.model
+        ):  # built-in models have a rule of their own
             return replace(task, coupling=None)
         return task
 

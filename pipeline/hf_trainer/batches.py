@@ -22,7 +22,7 @@ from pipeline.core.io.formatting import plural
 from pipeline.errors import UserError, type_and_message
 from pipeline.hf_trainer.collator_findings import CollatorFindings
 from pipeline.hf_trainer.kept_samples import copies_of, sealed
-from pipeline.loading.counting import Count, LabelCount
+from pipeline.loading.counting import Count, Counts, LabelCount
 from pipeline.models.replay.rows import Rows
 from pipeline.unchanged.trainer_program import SPLIT_REMEDY
 
@@ -293,6 +293,7 @@ class Division:
         parts: the number of micro-batches that a pipeline makes of its share.
         min_samples: the smallest micro-batch that the model accepts.
         compares_samples: whether it matters if all samples of a batch have the same weight.
+        counts: if set, a share in whose parts these are not proportional runs as `fewest_parts`.
         sum_divisor: for a loss that is a sum, the number of replicas whose sums are averaged, as under DDP.
     """
 
@@ -300,6 +301,8 @@ class Division:
     parts: int = 1
     min_samples: int = 1
     compares_samples: bool = False
+    counts: Counts | None = None
+    fewest_parts: int = 1
     sum_divisor: int | None = None
 
     def weight(self, part: Mapping[str, Any], whole: Mapping[str, Any], of_samples: float) -> float:
@@ -328,10 +331,10 @@ class Division:
             scale /= len(step.batches)
         parts = []
         for index, (batch, total, share) in enumerate(zip(step.batches, totals, own_rows, strict=True)):
-            count = max(1, min(self.parts, len(share) // self.min_samples)) if batch.is_divisible else 1
-            for rows in filter(None, shares(share, [1] * count)):
-                inputs = batch.part(rows)
-                samples = len(rows)
+            divided = self._divided(batch, share, self.parts)
+            if self.counts is not None and not (batch.has_rows and self.counts.are_proportional(divided)):
+                divided = self._divided(batch, share, self.fewest_parts)
+            for inputs, samples in divided:
                 if step.shares is not None and not batch.is_divisible:
                     samples = step.shares.size_of(index, batch)
                 weight = samples / total.samples
@@ -350,6 +353,11 @@ class Division:
         batch = step.batches[0]
         rows = range(min(self.min_samples, totals[0].samples) if batch.is_divisible else batch.size)
         return [Part(microbatch(batch.part(rows), 0.0, step.items), len(rows), None)]
+
+    def _divided(self, batch: Batch, share: range, parts: int) -> list[tuple[dict[str, Any], int]]:
+        """Return up to so many parts of a pipeline's rows, each with its number of samples."""
+        count = max(1, min(parts, len(share) // self.min_samples)) if batch.is_divisible else 1
+        return [(batch.part(rows), len(rows)) for rows in filter(None, shares(share, [1] * count))]
 
 
 def _counts_of_rows(batch: Batch, count: Count) -> list[float]:

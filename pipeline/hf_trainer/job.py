@@ -253,7 +253,7 @@ class TrainerJob:
             found = Finding.from_values(values)
             self._warn_of_whole_last_stage()
             self.loss_kind = LossKind(
-                mean=found.mean, count=test.count_of(found), labels=test.labels, has_rows=has_rows
+                mean=found.mean, counts=found.counts, count=test.count_of(found), labels=test.labels, has_rows=has_rows
             )
             log_replicas_as_in_ddp(found, pipelines=world.num_pipelines)
             self._updates = Updates(

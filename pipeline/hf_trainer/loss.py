@@ -98,6 +98,10 @@ class TrainerLoss:
             code[name] = function.__func__ if getattr(function, "__self__", None) is trainer else function
         return code
 
+    def namespaces(self) -> dict[str, Any]:
+        """Return the dicts in which a custom loss may store values, which `undoing_records` restores."""
+        return {"self": vars(self._trainer), "state": vars(self._trainer.state)}
+
     def determinants(self) -> list[Any]:
         """Return what the loss depends on, besides the model. This method and the next two form a `StatefulLoss`."""
         trainer = self._trainer

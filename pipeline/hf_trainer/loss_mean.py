@@ -14,19 +14,18 @@ from pipeline.core.log import get_logger
 from pipeline.errors import UserError
 from pipeline.frontend.loss.mean import (
     COMPARED_SAMPLES,
-    FLOAT32_TOLERANCE,
     Finding,
     Mean,
     MeanTest,
     Sampled,
-    Setting,
     difference,
     is_stock_model,
 )
 from pipeline.frontend.loss.trace import CONSTANT, GIVEN_COUNT
+from pipeline.frontend.loss.trials import FLOAT32_TOLERANCE, Setting
 from pipeline.hf_trainer.batches import Batch, microbatch
 from pipeline.hf_trainer.loss import TrainerLoss
-from pipeline.loading.counting import Count, LabelCount, checked_count, choose_count
+from pipeline.loading.counting import Count, Counts, LabelCount, checked_count, choose_count
 from pipeline.models.min_batch_size import INDEPENDENT, Coupling
 from pipeline.models.replay.trial import Conditions
 from pipeline.replan.findings import reuse
@@ -44,17 +43,19 @@ class LossKind:
         count: gives the weights of the parts of a batch; None to weight them by their numbers of samples.
         labels: counts the labels of a batch; None if it has none to count.
         has_rows: whether a batch has one row per sample, unlike pairs of answers and packed sequences.
+        counts: as in a `Finding`.
     """
 
     mean: Mean
     count: Count | None
     labels: Count | None
     has_rows: bool
+    counts: Counts | None = None
 
     @property
     def may_weight_parts(self) -> bool:
         """Whether the loss of a batch is taken to be a weighted mean of the losses of its parts."""
-        return self.mean.is_mean or self.mean in (Mean.UNTESTED, Mean.EVEN_BATCHES)
+        return self.counts is None and (self.mean.is_mean or self.mean in (Mean.UNTESTED, Mean.EVEN_BATCHES))
 
 
 def coupling_of(found: Finding) -> Coupling:
@@ -62,7 +63,7 @@ def coupling_of(found: Finding) -> Coupling:
     if found.coupling_layer or found.doubt:
         return found.coupling
     if found.mean is Mean.EVEN_BATCHES:
-        return INDEPENDENT
+        return INDEPENDENT._replace(fewest_samples=found.fewest_samples)
     if found.mean is Mean.RANDOM:
         return Coupling(f"the loss is {found.mean.value}", is_strict=False)
     return found.coupling
@@ -90,6 +91,14 @@ class TrainerMeanTest(MeanTest):
         self._has_router_loss = loss.adds_router_loss
 
     @override
+    def code(self) -> Mapping[str, Any]:
+        return {"loss": self._loss, **(self._trainer_loss.own_code() if self._trainer_loss.is_custom else {})}
+
+    @override
+    def namespaces(self) -> Mapping[str, Any]:
+        return self._trainer_loss.namespaces()
+
+    @override
     def as_input(self, part: Any, whole: Any, weight: float) -> Any:
         return microbatch(part, weight, self._count_items(whole))
 
@@ -113,7 +122,7 @@ class TrainerMeanTest(MeanTest):
         """Return the count that weights the parts of a batch; None to weight them by their numbers of samples."""
         if found.mean is Mean.COUNTED:
             return partial(checked_count, self._trainer_loss.stated_mean)
-        return None if found.mean is Mean.SAMPLES else found.count
+        return None if found.mean is Mean.SAMPLES else found.weighting
 
     def run(self, batch: Batch) -> Finding:
         """Return what the loss is a mean of, as tested or as the user has stated; also set `labels`.
@@ -142,6 +151,9 @@ class TrainerMeanTest(MeanTest):
 
     def depends_on_records(self, batch: Batch) -> bool:
         """Return whether the loss depends on what its earlier calls have stored in the trainer."""
+        records = {f"self.{name}" for name in self._trainer_loss.recorded_in}
+        if self.state and records.issuperset(self.state):
+            return True
         example = batch.part(range(min(batch.size, 2))) if batch.is_divisible else batch.inputs
         once = Setting(perturbation=0.0, is_late=True)
         first = self.whole_loss(example, once)
@@ -176,6 +188,7 @@ class TrainerMeanTest(MeanTest):
         if stated is None and self._trainer_loss.is_chosen_by(example):
             return Finding(Mean.CHOSEN, self.labels)
         self.is_part_weighted = self._count_items(example) is not None
+        self.real_sizes = (batch.size,)
         return self.find(partial(Sampled, batch.size, batch.part), stated)
 
     def _stated(self) -> Mean | None:

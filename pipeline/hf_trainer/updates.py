@@ -89,7 +89,8 @@ class Updates:
         self._division = Division(
             kind.count,
             min_samples=loop.least_samples,
-            compares_samples=kind.mean is Mean.EVEN_BATCHES,
+            compares_samples=kind.mean is Mean.EVEN_BATCHES and kind.counts is None,
+            counts=kind.counts if loop.checks_batches else None,
             sum_divisor=first_pipelines if kind.mean is Mean.SUM else None,
         )
         self._accumulate = accumulate
@@ -173,7 +174,7 @@ class Updates:
 
     def _may_split(self, totals: Sequence[Total]) -> bool:
         """Whether a pipeline's share of these batches runs in as many micro-batches as planned."""
-        if self._mean is Mean.EVEN_BATCHES:
+        if self._division.compares_samples:
             return self._must_split or all(total.least == total.most for total in totals)
         # A checkpoint may hold a count that was never applied to such a loss.
         return self._must_split or self._mean not in (Mean.NONE, Mean.CHOSEN)
@@ -185,7 +186,7 @@ class Updates:
 
         # The live pipelines take over the samples of the lost ones.
         growth = math.ceil(planned.global_size / sum(sizes))
-        division = replace(self._division, parts=count * growth)
+        division = replace(self._division, parts=count * growth, fewest_parts=growth)
         if step.shares is None:
             rows = [shares(range(batch.size), sizes)[pipeline] for batch in step.batches]
         else:

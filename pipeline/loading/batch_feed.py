@@ -30,12 +30,17 @@ from pipeline.loading.sampler import EMPTY_KEY
 
 
 class PartKeys(list[tuple[int, int]]):
-    """The keys of a micro-batch, which are these `rows` of the batch with the keys `whole`."""
+    """The keys of a micro-batch, which are these `rows` of the batch with the keys `whole`.
 
-    def __init__(self, whole: Sequence[tuple[int, int]], rows: slice) -> None:
+    Attributes:
+        checked: the rows of all the batch's micro-batches, if the reader may decide to keep the batch whole.
+    """
+
+    def __init__(self, whole: Sequence[tuple[int, int]], rows: slice, checked: Sequence[slice] = ()) -> None:
         super().__init__(whole[rows])
         self.whole = whole
         self.rows = rows
+        self.checked = checked
 
 
 class _BatchKeys(list[tuple[int, int]]):
@@ -74,6 +79,7 @@ class _InParts:
 
     inputs: Samples
     targets: Samples | None
+    is_checked: bool
 
     def __len__(self) -> int:
         return len(self.inputs)
@@ -84,7 +90,9 @@ class _InParts:
     def together(self, keys: list[tuple[int, int]]) -> Batch:
         assert isinstance(keys, _BatchKeys)
         bounds = pairwise(accumulate(keys.sizes, initial=0))
-        parts = [self._read(PartKeys(keys, slice(start, stop))) for start, stop in bounds]
+        rows = [slice(start, stop) for start, stop in bounds]
+        checked = [part for part in rows if self.is_checked and part.stop > part.start]
+        parts = [self._read(PartKeys(keys, part, checked)) for part in rows]
         return (*chain.from_iterable(parts), torch.tensor(list(map(len, parts)), device="cpu"))
 
     def _read(self, keys: PartKeys) -> Batch:
@@ -105,13 +113,14 @@ class BatchFeed(MicrobatchFeed):
         plan: MicrobatchSampler,
         *,
         parts: int,
+        is_checked: bool = False,
         start_microbatch: int = 0,
         stop_microbatch: int | None = None,
         targets: Samples | None = None,
         **options: Any,
     ) -> None:
         options["is_held"] = True  # the rows of one tensor share a version counter, so each part needs a copy
-        super().__init__(_InParts(samples, targets), plan, **options)
+        super().__init__(_InParts(samples, targets, is_checked), plan, **options)
         self._parts = parts
         self.follow(plan, start_microbatch, stop_microbatch)
 

@@ -8,10 +8,10 @@ differ (GPT-2's causal model shifts, BART's does not). In that forward, weights 
 
 import copy
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, override
+from typing import Any, NamedTuple, override
 
 import torch
 import torch.nn.functional as F
@@ -20,6 +20,7 @@ from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 
 from pipeline.core.log import get_logger
+from pipeline.core.signatures import signature_of
 from pipeline.errors import UserError
 from pipeline.loading.seeding import seeded_for_loading
 from pipeline.models.global_rng import kept_generators
@@ -41,7 +42,7 @@ class LabelCount:
     """Counts the labels in `batch[key]` that are not ignored; if `shifted`, without the first of each sequence.
 
     With `class_weights`, each label counts as the weight of its class; if it `adds_values`, as itself, like a weight.
-    If it `ignores_negative` labels, these are not counted either.
+    If it `ignores_negative` labels, these are not counted either, nor those at which the entry `mask` is zero.
     """
 
     key: Any
@@ -50,9 +51,13 @@ class LabelCount:
     class_weights: tuple[float, ...] = field(default=(), repr=False)
     adds_values: bool = False
     ignores_negative: bool = False
+    mask: Any = None
 
     def __call__(self, batch: Any) -> float:
-        return self.of_each(batch[self.key]).sum().item()
+        counts = self.of_each(batch[self.key])
+        if self.mask is not None:
+            counts = counts * (batch[self.mask][..., int(self.shifted) :] != 0)
+        return counts.sum().item()
 
     def of_each(self, labels: Tensor) -> Tensor:
         """Return what each of a batch's labels counts as, on their device."""
@@ -70,6 +75,28 @@ class LabelCount:
     @cached_property
     def _weights(self) -> Tensor:
         return torch.tensor(self.class_weights, device="cpu")
+
+
+@dataclass(frozen=True)
+class Counts:
+    """The counts of a loss that adds several means; None stands for the samples."""
+
+    each: tuple[LabelCount | None, ...]
+
+    def __call__(self, batch: Any) -> float:
+        return sum(count(batch) for count in self.each if count is not None)
+
+    def shares(self, part: Any, samples: int) -> tuple[float, ...] | None:
+        """Return each count's share of their sum in a part of a batch; None if there is nothing to count."""
+        counts = [samples if count is None else count(part) for count in self.each]
+        return tuple(round(count / sum(counts), 6) for count in counts) if any(counts) else None
+
+    def are_proportional(self, parts: Sequence[tuple[Any, int]]) -> bool:
+        """Whether one weight for each of these parts, which come with their numbers of samples, suits all the means."""
+        try:
+            return len({self.shares(*part) for part in parts} - {None}) <= 1
+        except LookupError, TypeError, AttributeError:  # a batch of another form
+            return False
 
 
 def choose_count(
@@ -116,29 +143,61 @@ def _is_tensor(value: Any) -> bool:
     return isinstance(value, Tensor)
 
 
-class _LossCalls(TorchFunctionMode):
-    """Records the targets and the ignored label of each cross-entropy, and whether there is a CTC loss."""
+class CrossEntropy(NamedTuple):
+    """A call of torch's cross-entropy. `mean` is its result, if that is divided by the labels' summed class weights."""
+
+    targets: Tensor
+    ignored: int
+    class_weights: tuple[float, ...]
+    mean: float | None
+
+    def takes(self, labels: Tensor, shifted: bool) -> bool:
+        """Whether the targets are these labels, or these without the first of each sequence."""
+        labels = labels.long().cpu()
+        forms = [labels]
+        if shifted:
+            forms = [labels[..., 1:], F.pad(labels[..., 1:], (0, 1), value=self.ignored)]
+        return any(torch.equal(form.flatten(), self.targets) for form in forms)
+
+
+def cross_entropy_arguments(function: Any, args: Any, kwargs: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the arguments of a cross-entropy with class indices, by name; None for any other call."""
+    if function not in (F.cross_entropy, F.nll_loss):
+        return None
+    bound = signature_of(function).bind(*args, **kwargs)
+    bound.apply_defaults()
+    return None if bound.arguments["target"].is_floating_point() else bound.arguments
+
+
+class LossCalls(TorchFunctionMode):
+    """Records each cross-entropy with class indices, and whether there is a CTC loss."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.targets: list[tuple[Tensor, int]] = []
-        self.ctc = False
+        self.cross_entropies: list[CrossEntropy] = []
+        self.has_ctc = False
 
     @override
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
-        if func in (F.cross_entropy, F.nll_loss):
-            target = args[1] if len(args) > 1 else kwargs["target"]
-            self.targets.append((target, kwargs.get("ignore_index", IGNORE_INDEX)))
-        self.ctc |= func is F.ctc_loss
-        return func(*args, **kwargs)
+        self.has_ctc |= func is F.ctc_loss
+        given = cross_entropy_arguments(func, args, kwargs or {})
+        if given is None:
+            return func(*args, **(kwargs or {}))
+        weights = () if given["weight"] is None else tuple(given["weight"].tolist())
+        targets = given["target"].flatten().to("cpu", torch.int64, copy=True)
+        call = CrossEntropy(targets, given["ignore_index"], weights, None)
+        self.cross_entropies.append(call)  # also if it fails
+        result = func(*args, **(kwargs or {}))
+        if given["reduction"] == "mean" and not result.dim():
+            self.cross_entropies[-1] = call._replace(mean=float(result.detach()))
+        return result
 
 
 def _observed_count(model: nn.Module, example: Mapping[str, Any], key: str, conditions: Conditions) -> Count | None:
     """Run the model on labels that are 1 in the first position only, and see whether a 1 reaches the loss."""
     marked = torch.zeros_like(example[key])
     marked[..., 0] = 1
-    calls = _LossCalls()
+    calls = LossCalls()
 
     def forward(model: nn.Module, batch: Any) -> None:
         with torch.no_grad(), calls:
@@ -157,12 +216,12 @@ def _observed_count(model: nn.Module, example: Mapping[str, Any], key: str, cond
                     forward(copy.deepcopy(model), batch)
     except Exception as error:  # `cut` reports a model that fails on the real labels, too
         logger.debug("the model fails in a trial with dummy labels: %r", error)
-    if calls.ctc:
+    if calls.has_ctc:
         return None
-    if not calls.targets:
+    if not calls.cross_entropies:
         return LabelCount(key, shifted=_is_causal(model))  # a guess, which the test of the loss checks
-    target, ignored = max(calls.targets, key=lambda call: call[0].numel())
-    return LabelCount(key, shifted=not bool((target == 1).any()), ignored=ignored)
+    call = max(calls.cross_entropies, key=lambda call: len(call.targets))
+    return LabelCount(key, shifted=not bool((call.targets == 1).any()), ignored=call.ignored)
 
 
 def _is_causal(model: nn.Module) -> bool:

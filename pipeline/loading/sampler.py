@@ -120,6 +120,7 @@ class TrainSampler:
         batch_sizes: the batch size of each pipeline, if they differ; `batch_size` is then the largest.
         microbatches, min_samples: every batch is split into exactly M = `microbatches` parts of at least `min_samples`
             samples, whose sizes differ by at most one. Micro-batch n is part n % M of batch n // M.
+        wanted_samples: a short batch has so few parts and shares that each has this many, but it is never dropped.
         start_position: where a resumed run starts, perhaps with another number of pipelines. The rest of that epoch is
             split again, into batches from `first_batch` on, numbered so that the epoch ends where it normally does.
         order: replaces the random `epoch_order`.
@@ -138,6 +139,7 @@ class TrainSampler:
     pipeline: int = 0
     microbatches: int = 1
     min_samples: int = 1
+    wanted_samples: int = 1
     seed: int = 0
     drop_last: bool = False
     start_position: DataPosition = START_OF_DATA
@@ -304,7 +306,7 @@ class TrainSampler:
     def _share(self, before: int, pipeline: int, *, keep_tail: bool = False) -> _Share:
         """Return a pipeline's share of the batch that follows `before` samples of the epoch."""
         samples = self._batch_samples(before)
-        enough = self._least_share
+        enough = max(self._least_share, min(self.wanted_samples, *(self.batch_sizes or [self.batch_size])))
         if self.tail and not self.every_sample and samples < self._global_batch:
             samples -= samples % self.tail.multiple
         if self.batch_sizes and samples >= enough * self.pipelines:
@@ -312,7 +314,7 @@ class TrainSampler:
             return _Share(before + sum(lengths[:pipeline]), lengths[pipeline])
         shares = self.pipelines
         if self.every_sample or self.tail:
-            shares = max(1, min(shares, samples // self.min_samples))
+            shares = max(1, min(shares, samples // max(self.min_samples, self.wanted_samples)))
         elif not keep_tail:
             samples -= samples % shares
         start, length = _even_part(samples, shares, pipeline % shares)
@@ -362,7 +364,7 @@ class TrainSampler:
     def _bounds(self, batch: int, part: int) -> tuple[int, int]:
         """Return a micro-batch's range within its batch, as torch.tensor_split divides it."""
         length = self.batch_length(batch)
-        parts = max(1, min(self.microbatches, length // self.min_samples))
+        parts = max(1, min(self.microbatches, length // max(self.min_samples, self.wanted_samples)))
         start, size = _even_part(length, parts, part) if part < parts else (length, 0)
         return start, start + size
 

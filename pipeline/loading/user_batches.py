@@ -26,13 +26,14 @@ from pipeline.loading.batch_feed import PartKeys
 from pipeline.loading.batch_source import BatchSource, Keys, Order
 from pipeline.loading.collate import Collate, Collator
 from pipeline.loading.columns import text_labels_remedy
-from pipeline.loading.counting import Count, LabelCount, checked_count, choose_count
+from pipeline.loading.counting import Count, Counts, checked_count, choose_count
 from pipeline.loading.loader import Batch, Key
 from pipeline.loading.loader_options import IN_PROCESS, LoaderOptions
 from pipeline.loading.pairs import same_values
 from pipeline.loading.read_once import read_once
 from pipeline.loading.seeding import seeded_for_loading
 from pipeline.loading.split import Split, epoch_and_index
+from pipeline.models.boundary import vacant
 from pipeline.models.min_batch_size import Coupling
 from pipeline.models.replay.batch import BatchFormat, Loss, NoLoss, check_loss, default_loss
 from pipeline.models.replay.outputs import Labels
@@ -59,6 +60,7 @@ class UserData:
         own_batch: a batch of the loop's own, which is divided by rows, until the loss has been tested on it.
         early_copies: under `fit`, the copies that are made before the loss is tested, and must get its count too.
         is_count_found: whether `count` comes from the test of the loss, and so may not suit every batch.
+        counts: those of the means that the loss adds, if a batch may be split only where they are proportional.
         own_batch_size, own_accumulate, needs_single_samples, coupling: as in a `Task`.
     """
 
@@ -70,6 +72,7 @@ class UserData:
     draws: int | None = None
     own_batch: Any = None
     is_count_found: bool = False
+    counts: Counts | None = None
     early_copies: list[UserData] | None = None
     own_batch_size: int | None = None
     own_accumulate: int | None = None
@@ -86,7 +89,7 @@ class UserData:
         """Whether two batches of one size may have different weights, as `WeightedMean` asks."""
         return self.count is not None
 
-    def use_found_count(self, count: LabelCount | None) -> None:
+    def use_found_count(self, count: Count | None) -> None:
         """Weight micro-batches as the test of the loss has found; call it before any is read for training."""
         if count != self.count:
             self.countable = self.batches.example if count is not None and count(self.example) else None
@@ -322,7 +325,8 @@ class _MicrobatchReader:
 
     @property
     def has_count(self) -> bool:
-        return self._data.count is not None
+        """Whether the weights depend on what the first stage reads."""
+        return self._data.count is not None or self._data.counts is not None
 
     @override
     def __getstate__(self) -> dict[str, Any]:
@@ -336,8 +340,22 @@ class _MicrobatchReader:
         vars(self).update(state)
 
     def _read(self, keys: Keys) -> tuple[Batch, Batch]:
+        if isinstance(keys, PartKeys) and keys.checked and not read_once(self, "splits", partial(self._splits, keys)):
+            if keys.rows.start:
+                return vacant(), (torch.zeros(0),)
+            keys = PartKeys(keys.whole, slice(len(keys.whole)))
         ((inputs, weights),) = self._data.weigh([(self._batch(keys), len(keys))])
         return inputs, (weights,)
+
+    def _splits(self, keys: PartKeys) -> bool:
+        """Whether the counts of the loss's means are proportional in the parts of a batch."""
+        size = len(keys.whole)
+        rows = Rows(read_once(self, "whole", lambda: self.source.batch(keys.whole)))
+        samples = rows.samples(size)
+        if samples is None or not samples.divisible or self._data.counts is None:
+            return False
+        parts = [(rows.select(size, part), part.stop - part.start) for part in keys.checked]
+        return self._data.counts.are_proportional(parts)
 
     def _batch(self, keys: Keys) -> Any:
         """Return a micro-batch; for `PartKeys`, its rows of the whole batch."""

@@ -102,10 +102,22 @@ def unpack(tensors: Tensors) -> Any:
     return from_inputs(tensors)
 
 
+_VACANT = "vacant"
+
+
 def to_host_data(value: Any) -> Tensor:
     """Encode a JSON value as a tensor that stages and transports keep in host memory."""
     text = MARK + json.dumps(value, separators=(",", ":")).encode()
     return torch.frombuffer(bytearray(text + b" " * (-len(text) % 8)), dtype=torch.uint64)
+
+
+def vacant() -> Tensors:
+    """Return what passes through the stages in place of a micro-batch whose samples run in an earlier one."""
+    return (to_host_data(_VACANT),)
+
+
+def is_vacant(tensors: Tensors) -> bool:
+    return len(tensors) == 1 and is_host_data(tensors[0]) and from_host_data(tensors[0]) == _VACANT
 
 
 def from_host_data(tensor: Tensor) -> Any:

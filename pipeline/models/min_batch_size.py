@@ -23,10 +23,17 @@ class Coupling(NamedTuple):
     Attributes:
         reason: completes "since"; empty if they give the same result.
         is_strict: whether a new run is refused where memory or the schedule needs micro-batches.
+        may_be_mean: whether the user could settle the matter by stating what the loss is a mean of.
+        is_per_batch: whether only some batches need to stay whole, and these can be recognised when they arrive.
+        fewest_samples: the smallest micro-batch for which the loss means what it does for a batch. Unlike with
+            BatchNorm, a batch that is itself smaller is trained.
     """
 
     reason: str
     is_strict: bool = True
+    may_be_mean: bool = False
+    is_per_batch: bool = False
+    fewest_samples: int = 1
 
 
 INDEPENDENT = Coupling("")

@@ -27,6 +27,7 @@ from pipeline.core.actions import Action, Handlers, Op
 from pipeline.core.frame_stack import with_room_for_callees
 from pipeline.core.observers import Observer, by_op
 from pipeline.core.progress import SlowPasses
+from pipeline.models.boundary import is_vacant
 from pipeline.models.labels import LateChecks
 from pipeline.schedules.orders import Program
 from pipeline.schedules.passes import with_late_rounds
@@ -300,9 +301,9 @@ class Executor:
         buffers = self._buffers[stage]
         targets, counts = buffers.targets.pop(microbatch, ((), None))
         inputs = buffers.inputs.pop(microbatch)
-        if self._feed.is_empty(microbatch):
+        outputs = inputs if is_vacant(inputs) else ()
+        if outputs or self._feed.is_empty(microbatch):
             self._empty.add((microbatch, stage))
-        outputs: Tensors = ()
         if (microbatch, stage) not in self._empty:
             name = self._feed.name(microbatch)
             outputs = self.stage.forward(microbatch, inputs, targets, counts, chunk=buffers.chunk, name=name)

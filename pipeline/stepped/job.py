@@ -176,6 +176,11 @@ class SteppedJob:
         return self._rank.generation
 
     @property
+    def checks_batches(self) -> bool:
+        """As in a `Task`."""
+        return self._worker.task.checks_batches
+
+    @property
     def least_samples(self) -> int:
         """The smallest micro-batch that the model accepts."""
         return self._worker.least_samples

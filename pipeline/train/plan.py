@@ -54,6 +54,8 @@ from pipeline.train.choices.sgd_defaults import choose_sgd_defaults
 from pipeline.train.decisions import Decided, Decisions
 from pipeline.train.evaluation.callbacks import handles
 
+SINGLE_SAMPLES = "the loss treats a single sample differently, as squeeze() does"
+
 logger = get_logger(__name__, rank_zero_only=True)
 
 NO_SLOWDOWNS = Slowdowns()
@@ -160,6 +162,7 @@ class Task:
         needs_single_samples: whether the samples differ in shape, so that a micro-batch can hold only one.
         loss_test: the test that start-up has yet to run.
         coupling: what the test of the loss has found; None without a test, where only BatchNorm is looked for.
+        checks_batches: whether each batch is split only if the counts of the loss's means are proportional in it.
         has_count: whether the loss is known to be a sum, or a mean over samples or counted items.
         plan_file: where a user's own program writes the tables of its blocks and stages.
     """
@@ -183,6 +186,7 @@ class Task:
     needs_single_samples: bool = False
     loss_test: LossTest | None = None
     coupling: Coupling | None = None
+    checks_batches: bool = False
     has_count: bool = False
     plan_file: Path | None = None
 
@@ -205,6 +209,11 @@ class Task:
     def least_samples(self) -> int:
         """The smallest micro-batch that the model accepts; cached, since workers that are threads share the task."""
         return least_samples(self.model)
+
+    @property
+    def loss_samples(self) -> int:
+        """The smallest micro-batch for which the loss means what it does for a batch."""
+        return 1 if self.coupling is None else self.coupling.fewest_samples
 
     def first_loss(self, samples: int, device: torch.device) -> Callable[[Tensors], Tensor]:
         """Return a function from the model's outputs to the loss against the first `samples` training targets."""
@@ -428,6 +437,11 @@ def plan_run(
         ties = ties_of(task.model, counts, stages_per_worker=stages.stages_per_worker, v_shaped=stages.v_shaped)
         unequal_ties = tuple(ties_of(task.model, partition) for partition in unequal)
         min_samples = min_microbatch_size(settings, task, position, pipelines=pipelines)
+    if wanted_microbatch_size(settings, task) < task.loss_samples and settings.num_microbatches > 1:
+        logger.warning(
+            f"{settings.num_microbatches} micro-batches may give another result than whole batches, since "
+            f"{SINGLE_SAMPLES}; choose --microbatches so that each has two samples"
+        )
     schedule = schedule_of(settings.pipeline)
     step_schedule = None
     global_batch = None
@@ -532,6 +546,7 @@ def _first_sampler(
         pipelines=settings.counted_pipelines(pipelines),
         pipeline=0,
         min_samples=min_samples,
+        wanted_samples=wanted_microbatch_size(settings, task),
         start_position=position,
         order=sampler_order(task.train),
     )
@@ -745,6 +760,11 @@ def microbatch_size(settings: ScheduleConfig) -> int:
     return max(1, settings.batch_size // settings.num_microbatches)
 
 
+def wanted_microbatch_size(settings: ScheduleConfig, task: Task) -> int:
+    """Return the samples that the parts of a short batch should keep. A given or resumed count may leave fewer."""
+    return min(task.loss_samples, max(1, (task.own_batch_size or settings.batch_size) // settings.num_microbatches))
+
+
 def min_microbatch_size(settings: ScheduleConfig, task: Task, position: DataPosition, *, pipelines: int) -> int:
     """Return the smallest allowed micro-batch; the model is only probed if a single sample could occur."""
     if settings.unequal_batches or settings.nominal_batch_sizes:  # a small share of a last batch has few samples
@@ -802,6 +822,7 @@ def make_sampler(
     pipelines: int,
     pipeline: int,
     min_samples: int = 1,
+    wanted_samples: int = 1,
     start_position: DataPosition = START_OF_DATA,
     order: EpochOrder | ShardShuffle | None = None,
 ) -> TrainSampler:
@@ -818,6 +839,7 @@ def make_sampler(
         pipeline=pipeline,
         microbatches=settings.microbatches_of(pipeline),
         min_samples=min_samples,
+        wanted_samples=wanted_samples,
         seed=settings.seed,
         start_position=start_position,
         order=order,

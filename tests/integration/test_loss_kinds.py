@@ -1,6 +1,7 @@
 """With no option, `fit` and `Pipeline` make a plain loop's updates for any loss, and split only what may be split."""
 
 import copy
+import queue
 from unittest import mock
 
 import pytest
@@ -26,6 +27,7 @@ DATA = {
 DATA["tags"][::3, 2:] = -100
 DATA["rare"] = (torch.arange(SAMPLES) % 16 == 13)[:, None].expand(-1, 4).clone()
 DATA["lone"] = (torch.arange(SAMPLES) % 8 == 1)[:, None].expand(-1, 4).clone()  # some micro-batches have none
+DATA["class"] = DATA["y"].index_fill(0, torch.tensor(5), -100)
 DATA["weight"] = 1 + 9.0 * DATA["rare"][:, 0]
 CLASS_WEIGHTS = torch.tensor([1.0, 10.0, 3.0])
 
@@ -62,6 +64,17 @@ def per_positive(logits, batch):
     return total / batch["mask"].sum().clamp(min=1)
 
 
+def distillation(logits, batch):
+    """The first batch has an ignored label, and the second has none."""
+    divergence = F.kl_div(logits[:, 0].log_softmax(1), batch["x"][:, 0, :3].softmax(1), reduction="batchmean")
+    return F.cross_entropy(logits[:, 0], batch["class"]) + divergence
+
+
+def active_tokens(logits, batch):
+    active = batch["mask"].view(-1) == 1
+    return F.cross_entropy(logits.view(-1, 3)[active], batch["tags"].view(-1)[active])
+
+
 def contrastive(logits, batch):
     return F.cross_entropy(logits[:, 0] @ logits[:, 1].T, torch.arange(len(logits)))
 
@@ -81,6 +94,9 @@ LOSSES = {  # of the logits, (samples, 4, 3)
     "rare weights": lambda logits, batch: (logits[:, 0, 0] * batch["weight"]).sum() / batch["weight"].sum(),
     "per rare positive": lambda logits, batch: logits.square().sum() / batch["rare"].float().sum().clamp(min=1),
     "read count": lambda logits, batch: logits.square().sum() / max(1, batch["rare"].sum().item()),
+    "selected": lambda logits, batch: F.mse_loss(logits[batch["lone"]], batch["x"][..., :3][batch["lone"]]),
+    "distillation": distillation,
+    "active tokens": active_tokens,
     "Dice": dice,
     "contrastive": contrastive,
 }
@@ -170,6 +186,126 @@ def test_replicas_average_their_own_losses_as_under_ddp(name):
     result, output = fit(loss_of(name), batch_size=14)
     assert_trained(result, plain_loop(loss_of(name), [batches(14)]))
     assert output.count("as under DDP") == is_first_rank()
+
+
+def noting_sizes(loss, sizes):
+    def noted(model, batch):
+        sizes.put(len(batch["x"]))
+        return loss(model, batch)
+
+    return noted
+
+
+def last_of(sizes, count):
+    return [sizes.get() for _ in range(sizes.qsize())][-count:]
+
+
+@scenario("2x1")
+@pytest.mark.parametrize("options", [{}, {"pipeline": "zb-h1"}, {"accumulate": 2}, {"workers": 1}], ids=str)
+def test_fit_splits_a_sum_of_means_unless_a_batch_has_an_ignored_label(options):
+    sizes = queue.SimpleQueue()
+    result, _ = fit(noting_sizes(loss_of("distillation"), sizes), batch_size=14, **options)
+    updates = [batches(14)] if "accumulate" in options else zip(batches(14))
+    assert_trained(result, plain_loop(loss_of("distillation"), updates))
+    if "pipeline" not in options:
+        assert last_of(sizes, 5) == [14, 4, 4, 3, 3]
+
+
+@scenario("2x1")
+def test_a_sum_of_means_is_validated_on_whole_batches():
+    result, _ = fit(loss_of("distillation"), batch_size=14, val=DATA)
+    model = network()
+    model.load_state_dict(plain_loop(loss_of("distillation"), zip(batches(14)))[0])
+    assert result.val_loss == pytest.approx(
+        sum(loss_of("distillation")(model, each).item() for each in batches(14)) / 2
+    )
+
+
+@scenario("2x1")
+def test_a_loop_splits_a_sum_of_means_unless_a_batch_has_an_ignored_label():
+    sizes = queue.SimpleQueue()
+    model = network()
+    loss = loss_of("distillation")
+    with heturun.Pipeline(
+        model, torch.optim.SGD(model.parameters(), 0.1), loss=noting_sizes(loss, sizes), argv=[]
+    ) as pipe:
+        losses = [pipe.step(batch) for batch in batches(14) * 2]
+    assert losses == pytest.approx(plain_loop(loss, zip(batches(14) * 2))[1], rel=1e-5)
+    assert last_of(sizes, 5) == [14, 4, 4, 3, 3]
+
+
+@scenario("2x1")
+@pytest.mark.parametrize("name", ["distillation", "squeeze", "state"])
+def test_a_trainer_equals_a_plain_loop(name):
+    transformers = pytest.importorskip("transformers")
+    pytest.importorskip("accelerate")
+    sizes = queue.SimpleQueue()
+
+    def make_loss():
+        return {"distillation": loss_of("distillation"), "squeeze": dice_per_image, "state": WarmUp()}[name]
+
+    size = 4 if name == "squeeze" else 14
+    loss = noting_sizes(make_loss(), sizes)
+
+    class Own(heturun.Trainer):
+        def compute_loss(self, model, inputs, **_):
+            return loss(model, inputs)
+
+    arguments = transformers.TrainingArguments(
+        "out", per_device_train_batch_size=size, num_train_epochs=1, optim="sgd", learning_rate=0.1,
+        lr_scheduler_type="constant", max_grad_norm=0, train_sampling_strategy="sequential", save_strategy="no",
+        remove_unused_columns=False, use_cpu=True, disable_tqdm=True,
+    )  # fmt: skip
+    rows = [{key: column[index] for key, column in DATA.items()} for index in range(SAMPLES)]
+    trainer = Own(network(), arguments, train_dataset=rows)
+    trainer.train()
+    trainer.end()
+    torch.testing.assert_close(dict(trainer.model.state_dict()), plain_loop(make_loss(), zip(batches(size)))[0])
+    expected = {"distillation": [14, 4, 3, 4, 3], "squeeze": [2, 2], "state": [14, 14]}[name]
+    assert last_of(sizes, len(expected)) == expected
+
+
+def dice_per_image(model, batch):
+    found = model(batch["x"])[:, None].sigmoid().squeeze().flatten(1)
+    return (found[:, :2].sum(1) / found.sum(1)).mean()
+
+
+@scenario("2x1")
+@pytest.mark.parametrize("size", [4, 9, 13])  # the last batch has four, one and two samples
+def test_squeeze_gets_two_samples_in_each_micro_batch_and_no_sample_is_dropped(size):
+    result, _ = fit(dice_per_image, batch_size=size)
+    assert_trained(result, plain_loop(dice_per_image, zip(batches(size))))
+    assert result.settings.microbatches > 1
+
+
+class WarmUp:
+    step = 0
+
+    def __call__(self, model, batch):
+        self.step += 1
+        logits = model(batch["x"])
+        return logits.square().mean() + min(1, self.step / 20) * logits.abs().mean()
+
+
+@scenario("2x1")
+def test_a_loss_with_state_stays_whole_and_a_resumed_run_that_split_it_warns():
+    result, output = fit(WarmUp(), batch_size=7)
+    assert_trained(result, plain_loop(WarmUp(), zip(batches(7))))
+    assert ("stored (loss.step); the stages overlap with --accumulate" in output) == is_first_rank()
+
+    fit(WarmUp(), microbatches=2, checkpoint="checkpoints")
+    result, output = fit(WarmUp(), checkpoint="checkpoints", resume=True, epochs=2)
+    assert result.settings.microbatches == 2
+    assert ("as in the checkpoint; the result differs" in output) == is_first_rank()
+
+
+@scenario("2x1")
+def test_start_up_names_count_as_the_cure_of_an_unproven_mean():
+    def of_finite_targets(model, batch):
+        is_finite = batch["x"][..., :3].isfinite()
+        return F.mse_loss(model(batch["x"])[is_finite], batch["x"][..., :3][is_finite])
+
+    assert ("give the number of its items as count=" in fit(of_finite_targets)[1]) == is_first_rank()
 
 
 @scenario("2x1")

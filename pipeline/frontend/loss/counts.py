@@ -6,6 +6,7 @@ label. So it does not matter which labels happen to be in the traced samples.
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -17,6 +18,7 @@ from pipeline.models.labels import IGNORE_INDEX
 
 DRAWS = 24
 TOLERANCE = 2e-5  # allows for the epsilon in a denominator
+REPEATS = 1 << 16  # a batch is also taken to be repeated this often, so that an upper limit on its count shows
 MAX_REPLAYED = 64  # operators
 MAX_LABEL = 1 << 30  # a comparison with a larger number singles out no label
 _CLASSES = (0, 1, 2, 3)
@@ -37,7 +39,7 @@ def count_of(divisors: Sequence[Node], sizes: Sequence[int], *, power: int = 0) 
     """Return the count that a divisor is a constant multiple of; None for the number of samples.
 
     Args:
-        divisors: the divisor in each trace, or the cross-entropy that divides by the weights of its labels.
+        divisors: the divisor in each trace; or the mask that selects, or the cross-entropy that divides by its labels.
         sizes: each trace's number of samples. The divisor is multiplied by this `power` of it.
 
     Raises:
@@ -47,7 +49,10 @@ def count_of(divisors: Sequence[Node], sizes: Sequence[int], *, power: int = 0) 
     entries = [node for node in nodes if node.name == ENTRY]
     compared = (node.arguments.get(name) for node in nodes for name in ("other", "ignore_index"))
     numbers = {value for value in compared if isinstance(value, int | float) and abs(value) < MAX_LABEL}
-    candidates = [None, *(count for entry in entries for count in _candidates(entry, nodes, numbers))]
+    counts = [count for entry in entries for count in _candidates(entry, nodes, numbers)]
+    masks = [entry.key for entry in entries if entry.key is not None]
+    masked = [replace(count, mask=key) for count in counts for key in masks if key != count.key]
+    candidates = [None, *counts, *(masked if _counts_labels(divisors[0]) else ())]
     for is_mask in (False, True):  # an entry of zeros and ones is first tried with other values too
         for count in candidates:
             ratios = _ratios(divisors, sizes, count, numbers, power=power, is_mask=is_mask)
@@ -87,7 +92,7 @@ def _candidates(entry: Node, nodes: Sequence[Node], numbers: set[float]) -> Iter
                 weights.append(tuple(_replay(table, {}).tolist()))
     for shifted in (False, True)[: entry.value.dim()]:
         if entry.value.dtype is torch.bool:
-            yield LabelCount(entry.key, shifted, ignored=0)
+            yield from (LabelCount(entry.key, shifted, ignored) for ignored in (0, 1))
             continue
         labels = sorted(int(number) for number in numbers if number == int(number))
         weighted = LabelCount(entry.key, shifted, ignored=0, adds_values=True)
@@ -116,7 +121,10 @@ def _ratios(
         nodes = _ancestors(divisor)
         compares = any(node.is_mask and node.name != ENTRY for node in nodes)
         entries = [node for node in nodes if node.name == ENTRY]
-        domains = {entry: _domain(entry, count, numbers, is_mask=is_mask, compares=compares) for entry in entries}
+        domains = {}
+        for entry in entries:
+            may_be_labels = _counts_labels(divisor) and count is not None and entry.key not in (count.key, count.mask)
+            domains[entry] = _domain(entry, count, numbers, is_mask=is_mask and not may_be_labels, compares=compares)
         for draw in range(DRAWS):
             values = {}
             for entry, domain in domains.items():
@@ -125,7 +133,8 @@ def _ratios(
                     values[entry].fill_(count.ignored).view(-1)[-1] = domain[draw]
             counted = size if count is None else count({entry.key: value for entry, value in values.items()})
             if counted:
-                yield _divisor_value(divisor, values) * size**power / counted
+                repeats = REPEATS if draw == DRAWS - 1 else 1
+                yield _divisor_value(divisor, values, repeats) * (size * repeats) ** power / (counted * repeats)
 
 
 def _domain(entry: Node, count: LabelCount | None, numbers: set[float], *, is_mask: bool, compares: bool) -> Tensor:
@@ -163,22 +172,35 @@ def _domain(entry: Node, count: LabelCount | None, numbers: set[float], *, is_ma
     return torch.tensor(sorted(values), device="cpu").to(value.dtype)
 
 
-def _divisor_value(node: Node, entries: Mapping[Node, Tensor]) -> float:
+def _divisor_value(node: Node, entries: Mapping[Node, Tensor], repeats: int) -> float:
+    """Return a divisor for a batch that consists of `repeats` copies of these entries."""
+    if node.is_mask:
+        return repeats * float(_replay(node, entries).sum())
     if not _counts_labels(node):
-        return float(_replay(node, entries))
+        sums = [each for each in _ancestors(node) if _adds_rows(each)] if repeats > 1 else []
+        first = [each for each in sums if not any(map(_adds_rows, _ancestors(each)[1:]))]
+        return float(_replay(node, {**entries, **{each: repeats * _replay(each, entries).float() for each in first}}))
     labels = _replay(node.arguments["target"], entries).long()
     labels = labels[labels != node.arguments["ignore_index"]]
     weight = node.arguments["weight"]
-    return float(len(labels) if weight is None else _replay(weight, entries)[labels[labels >= 0]].sum())
+    return repeats * float(len(labels) if weight is None else _replay(weight, entries)[labels[labels >= 0]].sum())
+
+
+def _adds_rows(node: Node) -> bool:
+    if node.name not in ("sum", "count_nonzero", "dot") or not node.is_of_batch:
+        return False
+    dims = node.arguments.get("dim") or [0]
+    return any(dim in (0, -len(node.arguments["self"].shape)) for dim in (dims if isinstance(dims, list) else [dims]))
 
 
 def _replay(node: Node, entries: Mapping[Node, Tensor]) -> Tensor:
     """Return a node's value on the CPU, if the entries have these values."""
+    if node in entries:
+        return entries[node]
     if node.op is None:
-        value = entries.get(node) if node.is_of_batch else node.value
-        if value is None:
+        if node.is_of_batch or node.value is None:
             raise CannotReplay
-        return value.detach().cpu()
+        return node.value.detach().cpu()
     if torch.Tag.nondeterministic_seeded in node.op.tags:
         raise CannotReplay
 
@@ -187,6 +209,8 @@ def _replay(node: Node, entries: Mapping[Node, Tensor]) -> Tensor:
             return [value_of(item) for item in argument]
         if isinstance(argument, torch.device):
             return torch.device("cpu")
+        if argument is torch.float16:  # a count of repeated samples would overflow
+            return torch.float32
         return _replay(argument, entries).clone() if isinstance(argument, Node) else argument
 
     schema = node.op._schema.arguments

@@ -3,6 +3,9 @@
 A batch is split only if the loss's operators show that this is right (`structure.py`), and its values agree. For a
 known library's loss, the values suffice. They also give the weighting of a loss whose batches stay whole.
 
+The operators must also be the same at the real sizes (`sizes.py`), and be all that the loss does: it must keep no state
+(`state.py`), draw nothing from NumPy or `random` outside the layers, and have no backward of the user's.
+
 The loss of a few samples is compared with the weighted losses of two parts of them, once for each candidate. The
 comparison is set up so that a wrong candidate shows:
 
@@ -16,60 +19,61 @@ couples the samples or draws random numbers.
 """
 
 import math
-import random
-import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import asdict, dataclass, replace
 from enum import Enum
 from functools import partial
-from statistics import NormalDist
-from typing import Any, NamedTuple, override
+from typing import Any, NamedTuple
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
+from torch.autograd.graph import saved_tensors_hooks
 
 from pipeline.core.log import get_logger
-from pipeline.frontend.loss.structure import SIZES, Structure, Term, structure_of
-from pipeline.frontend.loss.trace import LossTrace, Node
+from pipeline.frontend.loss.sizes import OnMeta, are_alike, are_continued
+from pipeline.frontend.loss.state import stored_state
+from pipeline.frontend.loss.structure import (
+    SELECTS,
+    SEVERAL_COUNTS,
+    SIZES,
+    Structure,
+    Term,
+    mixes_samples,
+    structure_of,
+)
+from pipeline.frontend.loss.trace import Call, Form, LossTrace, Node, is_known_code
+from pipeline.frontend.loss.trials import FLOAT32_TOLERANCE, DrawingTrial, Setting, Watch, perturb, without_tf32
 from pipeline.loading.columns import transformers_model
-from pipeline.loading.counting import LabelCount
+from pipeline.loading.counting import Count, Counts, LabelCount
 from pipeline.models.global_rng import kept_generators, seeded
-from pipeline.models.labels import IGNORE_INDEX
 from pipeline.models.min_batch_size import BATCH_NORM, INDEPENDENT, Coupling, uses_batch_statistics
 from pipeline.models.probe import Probe
 from pipeline.models.python_reads import KNOWN_LIBRARIES
+from pipeline.models.python_state import GENERATORS, PythonState, Reachable
 from pipeline.models.replay.batch import Loss, loss_and_metrics
 from pipeline.models.replay.rows import Rows
 from pipeline.models.replay.run import run_trial
 from pipeline.models.replay.trial import Conditions, Trial, keeping_if_needed
-from pipeline.models.tensor_access import function_name, tensors_in
-from pipeline.torch_internals import BatchNormBase, tree_map_only
+from pipeline.models.tensor_access import hook_tables
+from pipeline.torch_internals import BatchNormBase, DisableTorchFunction, tree_map_only
 
 logger = get_logger(__name__)
 
 COMPARED_SAMPLES = 6
 SEARCHED_SAMPLES = 64  # most samples among which the compared samples are chosen
-PERTURBATION = 0.3  # size of the noise, as a fraction of a weight's scale
-NOISE_PERIOD = 262_139  # elements after which the noise repeats; a prime, so that no two rows get the same noise
+EVEN_SAMPLES = 16  # most samples among which those with proportional counts are chosen
+TRACED_OPERATORS = 300  # a small model is traced at further micro-batch sizes, up to this many operators in all
 
 # Differences, as fractions of the loss.
 EXACT = 1e-6
-FLOAT32_TOLERANCE = 1e-5
-HALF_ACTIVATION_TOLERANCE = 2e-3  # rounding errors of activations average out
-HALF_LOSS_TOLERANCE = 1e-2
 MAX_TOLERANCE = 5e-2
 ROUNDING_FACTOR = 5  # this multiple of the measured effect of rounding is tolerated too
 TIE_FACTOR = 3  # a candidate within this factor of the closest may differ from it by rounding alone
 
-_HALF_TYPES = (torch.float16, torch.bfloat16)
-_LAYER_FUNCTIONS = ("linear", "addmm", "embedding", "conv1d", "conv2d", "layer_norm", "rms_norm", "group_norm")
-_RANDOM_PREFIXES = ("rand", "bernoulli", "uniform", "multinomial", "gumbel")
-_INDEXING = ("gather", "scatter", "scatter_", "one_hot", "embedding", "index_select", "take_along_dim", "__getitem__")
 _CANNOT_EXAMINE = "cannot be examined"
 _IS_RANDOM = "draws random numbers that cannot be fixed for a test"
+_HAS_BACKWARD = Structure(doubt="has a gradient hook or a backward of your own")
 _COUPLING_LAYER = "the model's samples affect each other in training"
 
 
@@ -102,6 +106,9 @@ class Finding:
         count: gives the weights of the parts of a batch; None to weight them by their numbers of samples.
         coupling_layer: the `Coupling.reason`, if the loss is such a mean only in evaluation mode, as with BatchNorm.
         doubt, is_coupled: as in a `Structure`; `mean` is then only what the values suggest.
+        has_effect: whether the doubt remains whatever the loss is a mean of.
+        fewest_samples: as in a `Coupling`.
+        counts: those of the means that the loss adds; a batch may be split if they are proportional in its parts.
     """
 
     mean: Mean
@@ -109,32 +116,50 @@ class Finding:
     coupling_layer: str = ""
     doubt: str = ""
     is_coupled: bool = False
+    has_effect: bool = False
+    fewest_samples: int = 1
+    counts: Counts | None = None
+
+    @property
+    def weighting(self) -> Count | None:
+        """What gives the weights of the parts of a batch; None to weight them by their numbers of samples."""
+        if self.counts is None:
+            return self.count
+        return None if None in self.counts.each else self.counts
 
     @property
     def coupling(self) -> Coupling:
         """Why a batch must stay whole, if it must."""
+        return self._coupling()._replace(fewest_samples=self.fewest_samples)
+
+    def _coupling(self) -> Coupling:
         of_loss = f"the loss is {self.mean.value}"
-        if self.mean in (Mean.NONE, Mean.CHOSEN):
-            return Coupling(of_loss)
+        if self.mean in (Mean.NONE, Mean.CHOSEN) and not self.has_effect:
+            return Coupling(of_loss, may_be_mean=self.doubt == SELECTS and not self.coupling_layer)
         if self.coupling_layer:
             return Coupling(self.coupling_layer)
         if self.doubt:
-            return Coupling(f"the loss {self.doubt}", is_strict=self.is_coupled)
+            return Coupling(
+                f"the loss {self.doubt}",
+                is_strict=self.is_coupled or self.mean is Mean.NONE,
+                may_be_mean=self.doubt == SELECTS or not (self.is_coupled or self.has_effect),
+                is_per_batch=self.counts is not None and self.doubt == SEVERAL_COUNTS,
+            )
         if self.mean in (Mean.ROUTER, Mean.EVEN_BATCHES):
             return Coupling(of_loss, is_strict=False)
         return INDEPENDENT
 
     def to_values(self) -> Any:
         """Return the finding as JSON values."""
-        count = None if self.count is None else asdict(self.count)
-        return [self.mean.name, count, self.coupling_layer, self.doubt, self.is_coupled]
+        return asdict(self) | {"mean": self.mean.name}
 
     @staticmethod
     def from_values(values: Any) -> Finding:
-        mean, count, *others = values
-        if count is not None:
-            count = LabelCount(**count | {"class_weights": tuple(count["class_weights"])})
-        return Finding(Mean[mean], count, *others)
+        def count_of(fields: Any) -> LabelCount | None:
+            return None if fields is None else LabelCount(**fields | {"class_weights": tuple(fields["class_weights"])})
+
+        counts = values["counts"] and Counts(tuple(map(count_of, values["counts"]["each"])))
+        return Finding(**values | {"mean": Mean[values["mean"]], "count": count_of(values["count"]), "counts": counts})
 
 
 class Sampled(NamedTuple):
@@ -151,27 +176,6 @@ class Sampled(NamedTuple):
         if samples is None or not samples.divisible:
             return None
         return Sampled(samples.size, lambda indices: rows.select(samples.size, list(indices)))
-
-
-@dataclass(frozen=True)
-class Setting:
-    """How the loss is computed for a comparison.
-
-    Attributes:
-        in_float32: whether 16-bit weights are converted.
-        is_training: whether the layers are in the modes of training, though without dropout.
-        is_late: whether the model itself is in training mode, and the loss is told that training is at its last step.
-        padding: the ignored label, if the batch was padded with it for the comparison.
-        runs: how often the loss is computed, each time with what the earlier runs have stored.
-    """
-
-    perturbation: float = PERTURBATION
-    in_float32: bool = False
-    is_training: bool = False
-    is_late: bool = False
-    padding: int | None = None
-    seed: int = 0
-    runs: int = 1
 
 
 class _Compared:
@@ -197,10 +201,11 @@ class _Compared:
             return [math.nan]
         if candidate.mean is Mean.SUM:
             return [1.0, 1.0]
-        if candidate.count is None:
+        count_of = candidate.weighting
+        if count_of is None:
             return [size / self.size for size in self.sizes]
         try:
-            counts = [float(candidate.count(part)) for part in self.parts]
+            counts = [float(count_of(part)) for part in self.parts]
         except LookupError, RuntimeError, TypeError:
             return [math.nan]
         return [count / (sum(counts) or 1.0) for count in counts]
@@ -208,6 +213,18 @@ class _Compared:
     def is_even(self, count: LabelCount | None) -> bool:
         """Whether a count weights the parts as their samples do."""
         return math.isclose(self.weights(Finding(Mean.LABELS, count))[0], self.sizes[0] / self.size)
+
+
+class _Traced(NamedTuple):
+    """A traced call of the loss: its node, the calls behind that, and the results of the user's own backwards."""
+
+    loss: Node
+    calls: list[Call]
+    gradients: list[Node]
+    operators: int
+    reads_sizes: bool
+    has_read: bool
+    is_repeatable: bool  # whether other batches and sizes should make the same calls
 
 
 class MeanTest:
@@ -220,9 +237,13 @@ class MeanTest:
     Attributes:
         is_known: whether the loss is a library's or heturun's own, whose operators need no examination.
         libraries: the packages whose losses are known.
+        real_sizes: the samples in a batch, and in its likeliest micro-batch.
+        state: the names of what the loss stores and later reads.
     """
 
     max_samples = COMPARED_SAMPLES
+    real_sizes: Sequence[int] = ()
+    state: Sequence[str] = ()
     is_part_weighted = False  # whether `as_input` uses the weight
     has_schedule = False  # whether `context` tells the loss that it is late
     keeps_modes = True  # whether layers that the program has set to `eval()` stay so in training
@@ -243,10 +264,21 @@ class MeanTest:
         self._loss = loss
         self._conditions = conditions
         self._is_stock = is_stock
-        self._watch = _Watch()  # has watched the latest trial
-        self._of_whole = _Watch()  # has watched the compared batch as a whole
+        self._watch = Watch()  # has watched the latest trial
+        self._of_whole = Watch()  # has watched the compared batch as a whole
         self._has_training_batch_norm = False
         self._has_router_loss = False
+        self._effect = Structure()  # what the loss does besides computing its value
+        self._fewest_samples = 1
+        self._trial: DrawingTrial
+
+    def code(self) -> Mapping[str, Any]:
+        """Return, by name, the code and the objects through which the loss may keep state."""
+        return {"loss": self._loss}
+
+    def namespaces(self) -> Mapping[str, Any]:
+        """Return further dicts in which the loss may keep state, and which `context` restores."""
+        return {}
 
     def as_input(self, part: Any, whole: Any, weight: float) -> Any:
         """Return what the loss takes for a part of a batch."""
@@ -265,11 +297,30 @@ class MeanTest:
         return True
 
     def find(self, read: Callable[[], Sampled | None], stated: Mean | None = None) -> Finding:
-        """Return what the loss is. If the user has `stated` that, only BatchNorm is looked for."""
+        """Return what the loss is. If the user has `stated` that, only BatchNorm and side effects are looked for."""
+        found = self._find_mean(read, stated)
+        tables = [table for weight in self._model.parameters() for table in hook_tables(weight)]
+        if not all(is_known_code(hook, self.libraries) for table in tables for hook in table.values()):
+            self._note(_HAS_BACKWARD)
+        effect = self._effect
+        has_effect = effect not in (Structure(), _HAS_BACKWARD)
+        if has_effect or (effect.doubt and stated is None and not found.is_coupled):
+            is_coupled = effect.is_coupled or found.is_coupled
+            found = replace(found, doubt=effect.doubt, is_coupled=is_coupled, has_effect=has_effect)
+        return replace(found, fewest_samples=self._fewest_samples)
+
+    def _note(self, effect: Structure) -> None:
+        """Keep the gravest of the loss's side effects."""
+        if effect.is_coupled or self._effect in (Structure(), _HAS_BACKWARD):
+            self._effect = effect
+
+    def _find_mean(self, read: Callable[[], Sampled | None], stated: Mean | None) -> Finding:
         assumed = Finding(stated or Mean.UNTESTED, self.labels)
+        if stated not in (None, Mean.NONE):
+            self._look_for_effects(read)
         if stated is not None and not any(isinstance(part, BatchNormBase) for part in self._model.modules()):
             return assumed
-        with _without_tf32(), kept_generators(self._conditions.device):  # a collator may draw random numbers
+        with without_tf32(), kept_generators(self._conditions.device):  # a collator may draw random numbers
             batch = None
             try:
                 samples = read()
@@ -295,6 +346,19 @@ class MeanTest:
                     found, doubt=found.doubt or (_CANNOT_EXAMINE if found.mean is Mean.UNTESTED else _IS_RANDOM)
                 )
         return replace(found, coupling_layer=BATCH_NORM.reason) if has_batch_norm else found
+
+    def _look_for_effects(self, read: Callable[[], Sampled | None]) -> None:
+        """Trace a loss whose count the user has stated."""
+        try:
+            with without_tf32(), kept_generators(self._conditions.device):
+                samples = None if self.is_known else read()
+                if samples is not None and samples.size > 1:
+                    setting = Setting(perturbation=0.0, is_training=True, is_late=self.has_schedule)
+                    few = self._traced(setting, samples.part([0, 1]), is_first=True)
+                    if few.gradients:
+                        self._note_gradients(few, self._traced(setting, samples.part([0, 1, 0])))
+        except Exception as error:  # training reports the error if it matters
+            logger.debug("the loss cannot be traced: %r", error)
 
     def _is_one_cross_entropy(self, batch: Any) -> bool:
         """Whether a stock model's loss is simply the cross-entropy of its labels. This needs one small trial."""
@@ -383,6 +447,11 @@ class MeanTest:
         if not whole_losses or batch.size == 1:
             return Finding(Mean.UNTESTED, self.labels)
         structure = self._structure(batch, list(whole_losses))
+        if isinstance(structure.term, Counts):
+            even = Finding(Mean.EVEN_BATCHES, self.labels, doubt=SEVERAL_COUNTS, counts=structure.term)
+            if self._holds_for_even_samples(batch, even, whole_losses):
+                return even
+            return replace(self._by_values(batch, whole_losses), doubt=SEVERAL_COUNTS)
         proven = None if structure.term is None else _finding_of(structure.term)
         if proven is not None and self._closest(batch, [proven], whole_losses):
             return proven
@@ -393,6 +462,26 @@ class MeanTest:
             return replace(found, doubt="has other values in parts than as a whole", is_coupled=True)
         return replace(found, doubt=structure.doubt, is_coupled=structure.is_coupled)
 
+    def _holds_for_even_samples(self, batch: _Compared, even: Finding, whole_losses: Mapping[Setting, float]) -> bool:
+        """Whether the counts are proportional in most samples, and the values of these agree with the finding."""
+        assert even.counts is not None
+        groups: dict[Any, list[int]] = {}
+        try:
+            for row in range(min(batch.samples.size, EVEN_SAMPLES)):
+                groups.setdefault(even.counts.shares(batch.samples.part([row]), 1), []).append(row)
+            groups.pop(None, None)
+            rows = max(groups.values(), key=len)
+            if len(rows) < 2 or 2 * len(rows) < sum(map(len, groups.values())):
+                return False
+            batch = _Compared(batch.samples, rows[: self.max_samples])
+        except Exception as error:
+            logger.debug("the samples cannot be counted one by one: %r", error)
+            return False
+        whole_losses = {setting: self.whole_loss(batch.whole, setting) for setting in whole_losses}
+        return all(map(math.isfinite, whole_losses.values())) and self._closest(batch, [even], whole_losses) is not None
+
+    # --- the operators
+
     def _structure(self, batch: _Compared, settings: Sequence[Setting]) -> Structure:
         """Return what the operators show in all these settings. A repeated sample keeps the padded length."""
         if self.is_known:
@@ -401,14 +490,17 @@ class MeanTest:
         structures = []
         try:
             parts = [batch.samples.part(rows[:size]) for size in SIZES]
-            for setting in settings:
-                traced = partial(self._traced, replace(setting, perturbation=0.0))
-                first = LossTrace(self.libraries, falsifies=False)
-                few = traced(parts[0], first)
+            for setting in (replace(setting, perturbation=0.0) for setting in settings):
+                few = self._traced(setting, parts[0], is_first=True)
                 # A number that reaches an operator may be an index, and a wrong one would end a GPU's process.
-                second = LossTrace(self.libraries, falsifies=not first.has_read)
-                many = traced(parts[1], second)
-                structures.append(structure_of((few, many), has_read=first.has_read or second.has_read))
+                many = self._traced(setting, parts[1], falsifies=not few.has_read)
+                self._note_gradients(few, many)
+                structure = structure_of((few.loss, many.loss), has_read=few.has_read or many.has_read)
+                if not structure.is_coupled and (size := self._size_that_differs(setting, parts[0], few, many)):
+                    structure = Structure(
+                        doubt=f"is computed differently for {size} samples than for 2", is_coupled=True
+                    )
+                structures.append(structure)
         except Exception as error:  # the values may still show how to weight it
             logger.debug("the operators of the loss cannot be examined: %r", error)
             return Structure(doubt=_CANNOT_EXAMINE)
@@ -417,18 +509,127 @@ class MeanTest:
             return Structure(doubt="changes its count during training")
         return worst
 
-    def _traced(self, setting: Setting, part: Any, trace: LossTrace) -> Node:
-        nodes = []
+    def _traced(self, setting: Setting, part: Any, *, is_first: bool = False, falsifies: bool = False) -> _Traced:
+        """Trace the loss, and note its side effects; its state only if this trace `is_first`."""
+        results = []
 
         def traced_loss(model: nn.Module, given: Any) -> Any:
-            batch, supplied = self.parts_of(given)
-            with trace.recording(given, _columns(batch), supplied):
-                result = self._loss(model, given)
-            nodes.append(trace.node_of(result[0] if isinstance(result, tuple) else result))
-            return result
+            trial = self._trial
+            trace = LossTrace(self.libraries, falsifies=falsifies)
+            before = PythonState({**trial.probe.reachable.holders, **self.namespaces()} if is_first else {})
+            trial.has_drawn()
+            trial.probe.written.clear()  # a module's own `train` may have written to its weights
+            with nullcontext() if trial.conditions.keeps else saved_tensors_hooks(Form.of, Form.zeros):
+                node, loss = self._call(trace, given)
+            if trial.has_drawn() or trial.has_drawn_outside:
+                self._note(Structure(doubt="draws from NumPy or random outside the model's layers"))
+            changes = before.changes()
+            is_random = trial.has_drawn_in_layer or (self._watch.has_drawn and trace.follows_values)
+            calls = trace.calls_behind(node)
+            results.append(_Traced(node, calls, [], trace.operators, trace.reads_sizes, trace.has_read, not is_random))
+            results[-1].gradients.extend(trace.own_gradients(loss))
+            self._fewest_samples = max(self._fewest_samples, 1 + trace.has_squeezed)
+            if trace.doubt:
+                self._note(Structure(doubt=trace.doubt))
+            if trace.backwards:
+                self._note(_HAS_BACKWARD)
+            trial.probe.unload()
+            trial.probe.note_writes()
+            if is_first and (changes or trial.probe.written) and not self._has_training_batch_norm:
+                self._note_state(trace, calls, part, changes)
+            return loss
 
-        self._run(self.as_input(part, part, 1.0), setting, self._conditions, traced_loss)
-        return nodes[-1]
+        run = partial(self._run, self.as_input(part, part, 1.0), setting, loss_function=traced_loss)
+        _, self._conditions = keeping_if_needed(run, self._conditions)
+        return results[-1]
+
+    def _call(self, trace: LossTrace, given: Any, state: Sequence[Tensor] = ()) -> tuple[Node, Tensor]:
+        """Call the loss, and trace what it makes of the batch, or else of this state."""
+        batch, supplied = self.parts_of(given)
+        with trace.recording(list(state), {}, {}) if state else trace.recording(given, _columns(batch), supplied):
+            result = self._loss(self._model, given)
+        loss = result[0] if isinstance(result, tuple) else result
+        return trace.node_of(loss), loss
+
+    def _note_gradients(self, few: _Traced, many: _Traced) -> None:
+        if any(map(mixes_samples, zip(few.gradients, many.gradients, strict=False))):
+            self._note(Structure(doubt="has a gradient hook or a backward that mixes samples", is_coupled=True))
+
+    def _note_state(
+        self, first: LossTrace, calls: list[Call], part: Any, changes: Mapping[str, tuple[str, Any]]
+    ) -> None:
+        """In the trial whose first call has made these changes, find out whether later calls read them."""
+        probe = self._trial.probe
+
+        def call(trace: LossTrace, state: list[Tensor]) -> tuple[Node, float]:
+            with seeded(0):
+                self._trial.reseed(0)
+                node, loss = self._call(trace, self.on_device(self.as_input(part, part, 1.0)), state)
+            return node, float(loss.detach())
+
+        def reach() -> tuple[Mapping[str, Any], Mapping[str, Tensor]]:
+            with DisableTorchFunction():
+                reached = Reachable(self._model, self.code())
+                tensors = {name: tensor for name, tensor in reached.tensors.values() if _has_own_values(tensor)}
+            return {**reached.holders, **self.namespaces()}, tensors
+
+        holders = [probe.reachable.holders.get(holder) for holder, _ in changes.values()]
+        if any(isinstance(holder, GENERATORS) and not isinstance(holder, torch.Generator) for holder in holders):
+            self._note(Structure(doubt="draws from a generator of NumPy or random"))
+        names, is_read = stored_state(call, reach, first, calls, self.libraries, self._watch.tolerance)
+
+        # The probe discards what is written to a weight or a large buffer, so no later call would show its effect.
+        for path, module in self._model.named_modules():
+            if type(module).__module__.partition(".")[0] not in self.libraries:
+                members = (*module.named_parameters(path, recurse=False), *module.named_buffers(path, recurse=False))
+                with DisableTorchFunction():
+                    written = [
+                        each for each in members if id(each[1]) in probe.written and not _has_own_values(each[1])
+                    ]
+                names += tuple(name for name, _ in written)
+                is_read |= any(not tensor.requires_grad for _, tensor in written)
+        if names:
+            self.state = names if is_read else self.state
+            verb = "depends" if is_read else "may depend"
+            self._note(Structure(None, f"{verb} on what earlier calls have stored ({', '.join(names[:3])})", is_read))
+
+    def _size_that_differs(self, setting: Setting, pair: Any, few: _Traced, many: _Traced) -> int | None:
+        """Return a real size at which the loss is computed in another way; note if a single sample is such a size."""
+        samples = Sampled.of_rows(pair, SIZES[0])
+        is_comparable = few.calls and few.is_repeatable and not few.has_read and are_alike(few.calls, many.calls)
+        if samples is None or not self.real_sizes or not is_comparable:
+            return None
+        smaller = (math.ceil(self.real_sizes[0] / parts) for parts in range(2, 17))
+        sizes = [size for size in dict.fromkeys([*self.real_sizes, *smaller]) if size > SIZES[1]]
+
+        def calls_on(rows: Sequence[int]) -> list[Call] | None:
+            trace = LossTrace(self.libraries, falsifies=False)
+            self._prepare(trial, setting)
+            try:
+                with seeded(setting.seed), torch.no_grad(), OnMeta():
+                    part = samples.part(rows)
+                    given = self.on_device(self.as_input(part, part, 1.0))
+                    with Watch(setting):
+                        return trace.calls_behind(self._call(trace, given)[0])
+            except Exception as error:
+                logger.debug("the loss fails on %d samples on the meta device: %r", len(rows), error)
+                return None
+
+        def is_as_predicted(size: int) -> bool | None:
+            calls = calls_on([0, 1, *[0] * (size - 2)])  # with one repeated sample, selections grow evenly
+            return None if calls is None else are_continued(few.calls, many.calls, calls, size)
+
+        # A difference counts only if a small trace on the meta device shows that the device is not its cause.
+        with self._opened(setting, self._conditions, self.code()) as trial:
+            may_differ = few.reads_sizes or any(call.name.startswith("squeeze") for call in few.calls)
+            single = calls_on([0]) or [] if may_differ and self._fewest_samples == 1 else few.calls
+            if not are_alike(few.calls, single) and not are_alike(calls_on([0, 0]) or single, single):
+                self._fewest_samples = 2
+            traced = sizes[: (2 if few.reads_sizes else 1) + TRACED_OPERATORS // few.operators]
+            differing = next((size for size in traced if is_as_predicted(size) is False), None)
+            return differing if differing and is_as_predicted(SIZES[1]) else None
+
+    # --- the values
 
     def _by_values(self, batch: _Compared, whole_losses: Mapping[Setting, float]) -> Finding:
         candidates = self._candidates(batch.whole)
@@ -559,30 +760,39 @@ class MeanTest:
         return loss
 
     def _run(self, batch: Any, setting: Setting, conditions: Conditions, loss_function: Loss | None = None) -> float:
-        probe = Probe(self._model, conditions.device, {"loss": self._loss})
-        probe.in_float32 = setting.in_float32
-        probe.change_trained = partial(_perturb, strength=setting.perturbation)
-        self._watch = _Watch(setting, fixes_draws=loss_function is None and not self.is_known)
+        self._watch = Watch(setting, fixes_draws=loss_function is None and not self.is_known)
 
         def watched_loss(model: nn.Module, batch: Any) -> Any:
             with self._watch, model.register_forward_hook(self._note_router_loss):
                 return (loss_function or self._loss)(model, batch)
 
-        with self.context(setting), probe.open(), seeded(setting.seed):
-            trial = Trial(probe, conditions)
+        with self._opened(setting, conditions, self.code() if loss_function else {"loss": self._loss}) as trial:
             for _ in range(setting.runs):
-                trial.reset(training=setting.is_training and self.keeps_modes)
-                if setting.is_training:
-                    trial.set_mode(True)
-                    self._has_training_batch_norm = any(map(uses_batch_statistics, self._model.modules()))
+                self._prepare(trial, setting)
                 if batch is None:
                     return math.nan
-                trial.reseed(setting.seed)
-                if setting.is_late:
-                    self._model.training = True  # the model only, not its layers
                 with seeded(setting.seed):
                     loss = loss_and_metrics(run_trial(trial, watched_loss, self.on_device(batch)))[0]
             return float(loss.detach())
+
+    @contextmanager
+    def _opened(self, setting: Setting, conditions: Conditions, code: Mapping[str, Any]) -> Iterator[Trial]:
+        probe = Probe(self._model, conditions.device, code)
+        probe.in_float32 = setting.in_float32
+        probe.change_trained = partial(perturb, strength=setting.perturbation)
+        with self.context(setting), probe.open(), seeded(setting.seed):
+            self._trial = DrawingTrial(probe, conditions)
+            yield self._trial
+
+    def _prepare(self, trial: Trial, setting: Setting) -> None:
+        """Give the model its original state, and the modes and seeds of a setting."""
+        trial.reset(training=setting.is_training and self.keeps_modes)
+        if setting.is_training:
+            trial.set_mode(True)
+            self._has_training_batch_norm = any(map(uses_batch_statistics, self._model.modules()))
+        trial.reseed(setting.seed)
+        if setting.is_late:
+            self._model.training = True  # the model only, not its layers
 
     def on_device(self, batch: Any) -> Any:
         """Return a copy of a batch for one trial."""
@@ -606,114 +816,19 @@ def _finding_of(term: Term | LabelCount) -> Finding:
     return Finding(Mean.SUM if term is Term.SUM else Mean.SAMPLES)
 
 
+def _has_own_values(tensor: Tensor) -> bool:
+    """Whether a tensor in a probe keeps its values between two uses, unlike a weight or a large buffer."""
+    is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and not tensor.is_nested
+    return is_plain and (tensor.numel() <= 1 or any(tensor.stride()))
+
+
 def is_stock_model(model: nn.Module) -> bool:
-    """Whether a model is one of transformers, with no module of the program's own."""
+    """Whether a model is one of transformers, with no module or hook of the program's own."""
     libraries = {type(part).__module__.partition(".")[0] for part in model.modules()}
-    return transformers_model(model) is not None and libraries <= {"torch", *KNOWN_LIBRARIES}
-
-
-class _CrossEntropy(NamedTuple):
-    """A call of torch's cross-entropy. `mean` is its result, if that is divided by the labels' summed class weights."""
-
-    targets: Tensor
-    ignored: int
-    class_weights: tuple[float, ...]
-    mean: float | None
-
-    @staticmethod
-    def of(targets: Tensor, keywords: Mapping[str, Any], result: Tensor) -> _CrossEntropy:
-        weights = () if keywords.get("weight") is None else tuple(keywords["weight"].tolist())
-        mean = float(result.detach()) if keywords.get("reduction", "mean") == "mean" else None
-        flat = targets.flatten().to("cpu", torch.int64, copy=True)
-        return _CrossEntropy(flat, keywords.get("ignore_index", IGNORE_INDEX), weights, mean)
-
-    def takes(self, labels: Tensor, shifted: bool) -> bool:
-        """Whether the targets are these labels, or these without the first of each sequence."""
-        labels = labels.long().cpu()
-        forms = [labels]
-        if shifted:
-            forms = [labels[..., 1:], F.pad(labels[..., 1:], (0, 1), value=self.ignored)]
-        return any(torch.equal(form.flatten(), self.targets) for form in forms)
-
-
-class _Watch(TorchFunctionMode):
-    """Observes how a loss is computed, switches dropout off, and converts the weights of further models as needed.
-
-    Args:
-        fixes_draws: whether all elements of a random tensor get one value, which depends only on the call's number.
-
-    Attributes:
-        tolerance: the tolerance that the coarsest arithmetic so far needs.
-        has_normalised_batch: whether a BatchNorm has used the statistics of its input.
-        has_drawn: whether anything but dropout has drawn random numbers.
-        has_own_generator: whether that happened with a generator which no seed reaches.
-    """
-
-    def __init__(self, setting: Setting = Setting(), *, fixes_draws: bool = False) -> None:
-        super().__init__()
-        self._quantiles = random.Random(0) if fixes_draws else None
-        self.tolerance = FLOAT32_TOLERANCE
-        self.cross_entropies: list[_CrossEntropy] = []
-        self.has_normalised_batch = False
-        self.has_drawn = False
-        self.has_own_generator = False
-        self._setting = setting
-
-    @override
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name = function_name(func)
-        kwargs = _without_dropout(name, kwargs or {})
-        self.has_normalised_batch |= func is F.batch_norm and kwargs.get("training", False)
-        self.has_drawn |= name.startswith(_RANDOM_PREFIXES)
-        if self._quantiles is not None and name in _FIXED_DRAWS:
-            result = func(*args, **kwargs)
-            options = {key: value for key, value in kwargs.items() if key in ("mean", "std", "p", "low", "high")}
-            value = _FIXED_DRAWS[name](self._quantiles.uniform(0.05, 0.95), *args, **options)
-            with torch.no_grad():
-                return result.copy_(torch.as_tensor(value, device="cpu" if type(value) is not Tensor else None))
-        self.has_own_generator |= kwargs.get("generator") is not None
-        padding = self._setting.padding
-        is_cross_entropy = func in (F.cross_entropy, F.nll_loss)
-        takes_indices = name in _INDEXING or (is_cross_entropy and kwargs.get("ignore_index") != padding)
-        if takes_indices and padding is not None:  # on a GPU, a wrong index would end the process
-            for tensor in tensors_in((args if name in ("one_hot", "embedding") else args[1:], kwargs)):
-                if tensor.dtype in (torch.int32, torch.int64) and padding in tensor:
-                    raise IndexError(f"the loss uses the padding label {padding} as an index instead of ignoring it")
-        if self._setting.in_float32 and name in _LAYER_FUNCTIONS:
-            args = tuple(map(_in_float32, args))
-            kwargs = {key: _in_float32(value) for key, value in kwargs.items()}
-
-        result = func(*args, **kwargs)
-        if is_cross_entropy and not args[1].is_floating_point():
-            self.cross_entropies.append(_CrossEntropy.of(args[1], kwargs, result))
-        if isinstance(result, Tensor) and result.dtype in _HALF_TYPES and not _is_alias(result, args):
-            is_reduction = not result.dim() and any(tensor.dim() for tensor in tensors_in(args))
-            self.tolerance = max(self.tolerance, HALF_LOSS_TOLERANCE if is_reduction else HALF_ACTIVATION_TOLERANCE)
-        return result
-
-
-def _integer_at(quantile: float, *args: Any, low: int = 0, high: int | None = None) -> int:
-    bounds = [argument for argument in args if type(argument) is int]
-    *lows, stop = bounds if high is None else [*bounds, high]
-    start = lows[0] if lows else low
-    return start + int(quantile * (stop - start))
-
-
-def _normal_at(quantile: float, mean: Any = 0.0, std: Any = 1.0, *_: Any) -> Any:
-    return mean + std * NormalDist().inv_cdf(quantile)
-
-
-# A function that draws -> (a quantile, its arguments) -> its value at that quantile.
-_FIXED_DRAWS: Mapping[str, Callable[..., Any]] = {
-    **dict.fromkeys(("rand", "rand_like"), lambda quantile, *_: quantile),
-    **dict.fromkeys(("randn", "randn_like"), lambda quantile, *_: _normal_at(quantile)),
-    **dict.fromkeys(("randint", "randint_like"), _integer_at),
-    "normal": _normal_at,
-    "normal_": lambda quantile, _, *args, **options: _normal_at(quantile, *args, **options),
-    "uniform_": lambda quantile, _, low=0.0, high=1.0: low + quantile * (high - low),
-    "bernoulli": lambda quantile, chances, p=None: quantile < (chances if p is None else p),
-    "bernoulli_": lambda quantile, _, p=0.5: quantile < p,
-}
+    tables = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
+    hooks = [hook for part in model.modules() for table in tables for hook in vars(part)[table].values()]
+    has_known_hooks = all(is_known_code(hook, (*KNOWN_LIBRARIES, "trl")) for hook in hooks)
+    return transformers_model(model) is not None and libraries <= {"torch", *KNOWN_LIBRARIES} and has_known_hooks
 
 
 def _columns(batch: Any) -> dict[Any, Tensor]:
@@ -757,28 +872,6 @@ def _padded(batch: Any, counts: Sequence[LabelCount], *, rows: int, share: int) 
     return padded
 
 
-def _without_dropout(function: str, kwargs: dict[str, Any]) -> dict[str, Any]:
-    if "training" in kwargs and ("dropout" in function or function == "multi_head_attention_forward"):
-        return kwargs | {"training": False}
-    if "dropout_p" in kwargs:
-        return kwargs | {"dropout_p": 0.0}
-    return kwargs
-
-
-def _in_float32(value: Any) -> Any:
-    is_plain = type(value) in (Tensor, nn.Parameter)
-    return value.float() if is_plain and value.dtype in _HALF_TYPES else value
-
-
-def _is_alias(result: Tensor, args: Any) -> bool:
-    """Whether a function has returned an argument or a view of one, and so has rounded nothing."""
-
-    def base_of(tensor: Tensor) -> Tensor:
-        return tensor if tensor._base is None else tensor._base
-
-    return any(base_of(result) is base_of(tensor) for tensor in tensors_in(args))
-
-
 def difference(value: float, reference: float) -> float:
     """Return the relative difference of two losses; infinite if `value` is not finite."""
     if not math.isfinite(value):
@@ -789,37 +882,3 @@ def difference(value: float, reference: float) -> float:
 def _may_convert_to_float32(model: nn.Module) -> bool:
     """Whether no weight is quantised or without values."""
     return all(type(parameter) is nn.Parameter and not parameter.is_meta for parameter in model.parameters())
-
-
-def _perturb(name: str, weight: Tensor, *, strength: float) -> None:
-    """Add noise that depends only on the name; a weight of zeros gets noise at the scale of a usual initialisation."""
-    if not strength or not weight.numel() or not weight.is_floating_point():
-        return
-    fan_in = weight[0].numel() if weight.dim() > 1 else weight.numel()
-    elements = weight.as_strided([weight.numel()], [1])  # works for any memory format
-    periods = elements.split(NOISE_PERIOD)  # type: ignore[no-untyped-call]
-    root_mean_square = float(periods[0].float().square().mean().sqrt())
-    scale = max(root_mean_square, fan_in**-0.5)
-    generator = torch.Generator().manual_seed(zlib.crc32(name.encode()))
-    noise = torch.randn(len(periods[0]), generator=generator, device="cpu", dtype=torch.float32)
-    noise = (noise * strength * scale).to(weight.device)
-    for period in periods:
-        period.add_(noise[: len(period)])
-
-
-@contextmanager
-def _without_tf32() -> Iterator[None]:
-    """Compute float32 products in full precision in the body."""
-    backends: Any = torch.backends
-    with ExitStack() as undo:
-        # torch has old and new switches. The old switch sets the new ones, and cannot be read if only they were set.
-        for matmul in (backends.cuda.matmul, backends.mkldnn.matmul):
-            undo.callback(setattr, matmul, "fp32_precision", matmul.fp32_precision)
-        with suppress(RuntimeError):
-            undo.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
-        torch.set_float32_matmul_precision("highest")
-
-        # Without cuDNN, convolutions follow the same switch.
-        undo.callback(setattr, backends.cudnn, "enabled", backends.cudnn.enabled)
-        backends.cudnn.enabled = False
-        yield

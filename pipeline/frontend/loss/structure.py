@@ -5,9 +5,13 @@ From the batch's entries and the last layers' outputs on, each tensor is one of:
 
     a constant    no sample affects it
     rows          each element belongs to one sample; only operators that keep the samples apart preserve this
+    selected      the rows at which a mask of the batch is true
     a total       a sum of terms, each of which is a sum or a mean over the samples
 
-A loss may be split if it is a total whose terms are all sums, or all means with one count.
+A loss may be split if it is a total whose terms are all sums, or all means with one count. Means with several
+counts allow it for the batches in whose parts the counts are proportional.
+
+An operator that no table lists, or that gets rows in another argument than its table names, leaves the loss unproven.
 """
 
 import math
@@ -19,7 +23,7 @@ import torch
 
 from pipeline.frontend.loss.counts import CannotReplay, count_of, vanishes
 from pipeline.frontend.loss.trace import CONSTANT, CROSS_ENTROPY, ENTRY, GIVEN_COUNT, LAYER, WRITE, Node, nodes_in
-from pipeline.loading.counting import LabelCount
+from pipeline.loading.counting import Counts, LabelCount
 
 SIZES = (2, 3)  # the samples in the two traces
 
@@ -28,34 +32,53 @@ def _names(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
+def _table(text: str) -> dict[str, list[str]]:
+    """Return operator -> the arguments that may hold rows: those after its colon, or else `self`."""
+    items = (item.partition(":") for item in text.split())
+    return {name: (arguments or "self").split(",") for name, _, arguments in items}
+
+
 _COPIES = _names("detach alias clone _to_copy lift_fresh lift_fresh_copy")
 _RESHAPES = _names("view _unsafe_view _reshape_alias")
 _MOVES = _names("squeeze unsqueeze permute transpose t expand")
 _FACTORIES = _names("""empty zeros ones full empty_strided new_empty new_zeros new_ones new_full new_empty_strided rand
     randn randint normal""")
-_REDUCING_LOSSES = _names("""mse_loss smooth_l1_loss huber_loss binary_cross_entropy binary_cross_entropy_with_logits
-    soft_margin_loss multi_margin_loss multilabel_margin_loss_forward""")
-# Beside those with torch's tag "pointwise":
-_ELEMENTWISE = _names("""copy fill zero where masked_fill empty_like zeros_like ones_like full_like rand_like randn_like
-    randint_like uniform bernoulli exponential native_dropout log_sigmoid_forward softplus hardtanh leaky_relu elu gelu
-    silu mish hardswish hardsigmoid threshold _prelu_kernel floor_divide rsub bucketize isin embedding complex polar
-    view_as_real view_as_complex _conj""")
+_REDUCING_LOSSES = _table("""mse_loss:self,target smooth_l1_loss:self,target huber_loss:self,target
+    binary_cross_entropy:self,target,weight binary_cross_entropy_with_logits:self,target,weight,pos_weight
+    soft_margin_loss:self,target multi_margin_loss:self,target""")
+# Beside those with torch's tag "pointwise", which may have rows in any argument:
+_ELEMENTWISE = _table("""copy:self,src fill zero where:condition,self,other masked_fill:self,mask empty_like zeros_like
+    ones_like full_like rand_like randn_like randint_like uniform bernoulli:self,p normal:self,mean,std exponential
+    native_dropout:input log_sigmoid_forward softplus hardtanh leaky_relu elu gelu silu mish hardswish hardsigmoid
+    floor_divide:self,other rsub:self,other bucketize isin:elements embedding:indices view_as_real view_as_complex""")
 # These work along their argument `dim` or `dims`; none means along all axes.
-_ALONG_AXES = _names("""sum nansum mean amax amin aminmax max min argmax argmin prod logsumexp _softmax _log_softmax
-    _safe_softmax cumsum cumprod cummax cummin logcumsumexp sort topk kthvalue median var std var_mean std_mean norm
-    linalg_vector_norm any all count_nonzero gather scatter scatter_add scatter_reduce index_select index_add select
-    slice split split_with_sizes unsafe_split unbind cat flip roll glu _fft_r2c _fft_c2c _fft_c2r""")
+_ALONG_AXES = _table("""sum nansum mean amax amin max:self,other min:self,other argmax argmin prod logsumexp _softmax
+    _log_softmax _safe_softmax cumsum cumprod logcumsumexp sort topk var std var_mean norm linalg_vector_norm any
+    all count_nonzero gather:self,index scatter:self,index,src index_select:self,index select slice split
+    split_with_sizes unbind cat:tensors flip roll _fft_r2c""")
 # These treat each index of their first axis by itself, if there are further axes.
-_BATCH_FIRST = _names("""convolution native_layer_norm native_group_norm avg_pool2d avg_pool3d max_pool2d_with_indices
-    max_pool3d_with_indices _adaptive_avg_pool2d adaptive_max_pool2d upsample_nearest1d upsample_nearest2d
-    upsample_nearest3d upsample_linear1d upsample_bilinear2d upsample_bicubic2d upsample_trilinear3d constant_pad_nd
-    reflection_pad1d reflection_pad2d replication_pad1d replication_pad2d grid_sampler_2d im2col pixel_shuffle unfold
-    repeat""")
+_BATCH_FIRST = _table("""convolution:input native_layer_norm:input native_group_norm:input _fused_rms_norm:input
+    avg_pool2d avg_pool3d max_pool2d_with_indices _adaptive_avg_pool2d upsample_nearest2d upsample_nearest3d
+    upsample_bilinear2d upsample_bicubic2d upsample_trilinear3d constant_pad_nd reflection_pad1d reflection_pad2d
+    replication_pad2d pixel_shuffle repeat grid_sampler_2d:input,grid""")
+# These treat each matrix in a batch of matrices by itself.
+_ON_MATRICES = _table("""tril triu _cdist_forward:x1,x2 _scaled_dot_product_flash_attention:query,key,value
+    _scaled_dot_product_flash_attention_for_cpu:query,key,value,attn_mask
+    _scaled_dot_product_efficient_attention:query,key,value,attn_bias
+    _scaled_dot_product_cudnn_attention:query,key,value,attn_bias""")
 _PRODUCTS = {"mm": ("self", "mat2"), "bmm": ("self", "mat2"), "mv": ("self", "vec"), "dot": ("self", "tensor")}
 _PRODUCTS |= {"addmm": ("mat1", "mat2"), "baddbmm": ("batch1", "batch2")}
-_TAKE_SIZES = _RESHAPES | _FACTORIES | _names("expand arange slice split split_with_sizes native_group_norm _ctc_loss")
+ROWS_IN = _REDUCING_LOSSES | _ELEMENTWISE | _ALONG_AXES | _BATCH_FIRST | _ON_MATRICES
+ROWS_IN |= _table(" ".join(_COPIES | _RESHAPES | _MOVES))
+ROWS_IN |= _table("""stack:tensors index:self,indices index_put:self,indices,values native_batch_norm:input
+    _ctc_loss:log_probs,targets,input_lengths,target_lengths""")
+ROWS_IN |= {name: ["self", *factors] for name, factors in _PRODUCTS.items()}
+ROWS_IN |= {WRITE: ["self", "other"], LAYER: ["self"], CROSS_ENTROPY: ["input", "target"]}
+_TAKE_SIZES = _RESHAPES | _FACTORIES
+_TAKE_SIZES |= _names("expand repeat arange slice split split_with_sizes native_group_norm _ctc_loss")
 _INDICES = _names("argmax argmin bucketize randint randint_like")
 _MEAN = 1  # the argument `reduction` of torch's operators
+_NO_END = 1 << 62  # a slice without an end has a larger one
 
 
 class Term(Enum):
@@ -72,12 +95,12 @@ class Structure(NamedTuple):
     """What the operators show.
 
     Attributes:
-        term: what all terms of the loss are; None if the comparison of values has to find their weighting.
+        term: what all terms of the loss are, or the counts of its means; None if the values have to show it.
         doubt: why the loss is not proven, as a predicate of "the loss"; empty if it is.
         is_coupled: whether the doubt is that it evidently combines samples.
     """
 
-    term: Term | LabelCount | None = None
+    term: Term | LabelCount | Counts | None = None
     doubt: str = ""
     is_coupled: bool = False
 
@@ -99,7 +122,14 @@ class _Rows(NamedTuple):
 
 
 class _Selected(NamedTuple):
-    """Elements that were selected by their values."""
+    """Elements that were selected by their values; `items` counts the batch's mask which did so, if one did.
+
+    Attributes:
+        rows: how many entries of the first axis belong to each counted item.
+    """
+
+    items: Term | LabelCount | None = None
+    rows: int = 1
 
 
 class _Total(NamedTuple):
@@ -111,6 +141,8 @@ type _Pair = tuple[Node, Node]  # a tensor in both traces
 
 _OTHER = _Total(frozenset([Term.OTHER]))
 _PAIRS = "pairs samples"
+SELECTS = "selects elements before a mean"
+SEVERAL_COUNTS = "adds means whose counts may differ"
 _VARIES = "has other operators for other batches"
 
 
@@ -142,8 +174,19 @@ def structure_of(losses: _Pair, *, has_read: bool) -> Structure:
         return Structure(doubt="adds a sum over the samples to other terms")
     means = total.terms - {Term.GIVEN, Term.WEIGHTS}
     if len(means) > 1:
-        return Structure(doubt="adds means whose counts may differ")
+        counts = (None if isinstance(mean, Term) else mean for mean in sorted(means, key=repr))
+        return Structure(Counts(tuple(counts)))
     return Structure(next(iter(means), None))
+
+
+def mixes_samples(gradients: _Pair) -> bool:
+    """Whether the rows of a tensor, such as the result of a gradient hook, evidently depend on other samples."""
+    try:
+        if _differing_axes(gradients):
+            _Analysis().run(gradients)
+    except _Stop as stop:
+        return bool(stop.args[0].is_coupled)
+    return False
 
 
 def _is_of_library(node: Node) -> bool:
@@ -230,8 +273,10 @@ class _Analysis:
         if self._divides_by_data(pair):
             return self._divided_by_count(pair, operands[0])
         if few.is_selected or any(isinstance(operand, _Selected) for operand in operands):
+            if (known := self._of_selected(pair, operands)) is not None:
+                return known
             if few.name == "mean" or few.arguments.get("reduction") in (_MEAN, "mean"):
-                raise _coupled("selects elements before a mean")
+                raise _coupled(SELECTS)
             self._note("selects elements by their values")
             return _Selected() if few.is_selected or _differing_axes(pair) else _OTHER
         has_rows = _axis_of(pair) is not None
@@ -256,7 +301,19 @@ class _Analysis:
         if len({each.block for each in rows} - {None}) > 1 and few.name not in (WRITE, "_ctc_loss"):
             raise _coupled(_PAIRS)
         block = next((each.block for each in rows if each.block is not None), None)
-        return self._of_rows(pair, block) if has_rows else self._total_of_rows(pair)
+        value = self._of_rows(pair, block) if has_rows else self._total_of_rows(pair)
+        if not self._takes_rows(pair):
+            self._note(f"uses {few.name}, which is not known to keep samples apart")
+        return value
+
+    def _takes_rows(self, pair: _Pair) -> bool:
+        """Whether an operator is known, and has rows only in the arguments that may hold them."""
+        few, _ = pair
+        if few.op is not None and torch.Tag.pointwise in few.op.tags:
+            return True
+        others = [name for name in few.arguments if name not in ROWS_IN.get(few.name, ())]
+        operands = zip(*(nodes_in(node.arguments[name] for name in others) for node in pair), strict=True)
+        return all(isinstance(self._values[operand], _Constant) for operand in operands)
 
     # --- tensors that come from no rows
 
@@ -286,7 +343,8 @@ class _Analysis:
         is_identity = few.name == "arange" and few.arguments.get("start", 0) == 0 and few.arguments.get("step", 1) == 1
         if few.name == "randperm":
             raise _coupled(_PAIRS)
-        if not is_identity and few.name not in _FACTORIES | {"expand", "repeat"}:
+        is_broadcast = few.name == "expand" or (few.name == "repeat" and few.shape[axis] == SIZES[0])
+        if not is_identity and not is_broadcast and few.name not in _FACTORIES:
             self._note(f"uses {few.name}")
         elif few.name in ("full", "new_full") and len(set(_argument(pair, "fill_value"))) > 1:
             self._note("uses a number that depends on the batch")
@@ -304,7 +362,8 @@ class _Analysis:
             axis = _axis_of(source)
             indices = list(zip(*_argument(pair, "indices"), strict=True))
             positions = [number for number, index in enumerate(indices) if _are_positions(self._values.get(index))]
-            if axis is not None and positions == [axis] and indices[axis][0].shape.numel() == source[0].shape[axis]:
+            is_only_use = positions == [axis] and sum(each.are_positions for each in rows) == 1
+            if axis is not None and is_only_use and indices[axis][0].shape.numel() == source[0].shape[axis]:
                 return self._values[source]
         self._note("uses the positions of the samples in their batch")
         return _OTHER if _axis_of(pair) is None else _Rows(None)
@@ -326,23 +385,23 @@ class _Analysis:
         if name == "native_batch_norm" and few.arguments["training"]:
             raise _coupled("normalises over the samples")
         if not self._keeps_apart(pair):
-            self._note(f"uses {name}, which is not known to keep samples apart")
+            self._note(f"uses {name} in a way that is not known to keep samples apart")
         return _Rows(block)
 
     def _keeps_apart(self, pair: _Pair) -> bool:
+        """Whether the samples lie on an axis that the operator treats index by index."""
         few, _ = pair
-        name = few.name
-        if name in (WRITE, LAYER, CROSS_ENTROPY, "stack", "index", "index_put", "native_batch_norm", "_ctc_loss"):
-            return True
-        if name in _COPIES | _MOVES | _ELEMENTWISE | _ALONG_AXES | _REDUCING_LOSSES | {"normal", *_PRODUCTS}:
-            return True
-        if name in ("tril", "triu", "_cdist_forward", "_euclidean_dist"):
-            return _axis_of(pair) == 0 and len(few.shape) > 2
-        if name in _BATCH_FIRST:
-            first, *others = self._operands(pair)
-            is_kept = _axis_of(first) == _axis_of(pair) == 0 and first[0].shape[0] == few.shape[0]
-            return is_kept and (name == "grid_sampler_2d" or all(_axis_of(other) is None for other in others))
-        return few.op is not None and torch.Tag.pointwise in few.op.tags
+        axis = _axis_of(pair)
+        operands = self._operands(pair)
+        axes = [_axis_of(operand) for operand in operands]
+        if few.name in _ON_MATRICES:
+            return axis == 0 and len(few.shape) > 2 and set(axes) <= {0, None}
+        if few.name in _BATCH_FIRST:
+            is_shifted = any(few.arguments.get("pad", [])[2 * len(few.shape) - 2 :])
+            return axes[0] == axis == 0 and operands[0][0].shape[0] == few.shape[0] and not is_shifted
+        if few.name in ("gather", "scatter") and None in axes:  # a constant has no row of its own for a sample
+            return few.name == "gather" and axis == few.arguments["dim"] % len(few.shape)
+        return True
 
     def _is_along_samples(self, pair: _Pair) -> bool:
         few, _ = pair
@@ -358,41 +417,93 @@ class _Analysis:
         """Whether an index tensor chooses among the samples. A mask of rows only chooses where a number is written."""
         axis = _axis_of(_argument(pair, "self"))
         indices = pair[0].arguments["indices"]
-        if axis is None or all(index is None for index in indices[: axis + 1]):
+        if axis is None:
             return False
-        if pair[0].name == "index_put" and pair[0].arguments["values"].shape.numel() == 1:
-            (mask, *others) = zip(*_argument(pair, "indices"), strict=True)
-            return bool(others) or not mask[0].is_mask or _axis_of(mask) != axis
-        return axis < len(indices) and indices[axis] is not None
+        given = [index for index in zip(*_argument(pair, "indices"), strict=True) if index[0] is not None]
+        if any(_axis_of(index) is not None for index in given):
+            writes_number = pair[0].name == "index_put" and pair[0].arguments["values"].shape.numel() == 1
+            return not (writes_number and len(indices) == 1 and given[0][0].is_mask and _axis_of(given[0]) == axis)
+        indexed = [index is not None for index in indices for _ in (index.shape if index and index.is_mask else [1])]
+        return axis < len(indexed) and indexed[axis]
 
-    def _total_of_rows(self, pair: _Pair) -> _Total:
-        """Return what an operator makes of rows, if its result has none."""
+    # --- operators on selected rows
+
+    def _of_selected(self, pair: _Pair, operands: Sequence[_Value]) -> _Value | None:
+        """Return what an operator makes of the rows that one mask of the batch selects; None if that is unknown."""
+        few, many = pair
+        name = few.name
+        if not any(isinstance(operand, _Selected) for operand in operands):
+            return self._selection(pair, operands)
+        selected, *others = set(operands) - {_Constant()}
+        if others or not isinstance(selected, _Selected) or selected.items is None or not self._takes_rows(pair):
+            return None
+        shapes = [node.shape for node, value in zip(few.parents, operands, strict=True) if value == selected]
+        source = shapes[0]
+        if name in _RESHAPES and few.shape and few.shape[1:] == many.shape[1:]:
+            rows, rest = divmod(selected.rows * source[1:].numel(), few.shape[1:].numel() or 1)
+            return None if rest else _Selected(selected.items, rows)
+        if _numbers(few) != _numbers(many):
+            return None
+        if not few.shape and not few.output:
+            total = self._total_of_rows(pair, selected.items)
+            return total if total != _OTHER else None
+        dims = few.arguments.get("dim")
+        if name in _ALONG_AXES or name in ("squeeze", "unsqueeze"):
+            rank = max(len(source), len(few.shape))
+            is_apart = dims not in (None, []) and all(dim % rank for dim in (dims if type(dims) is list else [dims]))
+            return selected if is_apart and len(shapes) == len(operands) else None
+        is_pointwise = few.op is not None and torch.Tag.pointwise in few.op.tags
+        is_elementwise = is_pointwise or name in (*_COPIES, *_ELEMENTWISE, *_REDUCING_LOSSES)
+        ranks = [len(node.shape) for node in few.parents if node.is_selected or node.shape[:1] != (1,)]
+        is_aligned = {len(shape) for shape in shapes} == {len(few.shape)} and ranks.count(len(few.shape)) == len(shapes)
+        return selected if name == CROSS_ENTROPY or (is_elementwise and is_aligned) else None
+
+    def _selection(self, pair: _Pair, operands: Sequence[_Value]) -> _Selected | None:
+        """Return the result of `rows[mask]`, if the samples come one after another and the mask can be counted."""
+        few, _ = pair
+        if few.name not in ("index", "masked_select") or len(few.arguments.get("indices", [None])) != 1:
+            return None
+        source, mask = self._operands(pair)
+        for operand, value in zip((source, mask), operands, strict=True):
+            if _axis_of(operand) != 0 or value not in (_Rows(None), _Rows(operand[0].shape[0] // SIZES[0])):
+                return None
+        unexpanded = mask[0]
+        while unexpanded.name in _COPIES | {"expand"}:
+            (unexpanded,) = unexpanded.parents
+        full = mask[0] if few.name == "index" else source[0]
+        try:
+            return _Selected(count_of(mask, SIZES) or Term.SAMPLES, full.shape[-1] if unexpanded.shape[-1] == 1 else 1)
+        except CannotReplay:
+            return None
+
+    # --- operators that make totals
+
+    def _total_of_rows(self, pair: _Pair, items: Term | LabelCount = Term.SAMPLES) -> _Total:
+        """Return what an operator makes of rows, of which there are as many as `items`, if its result has none."""
         few, _ = pair
         name = few.name
         reduction = few.arguments.get("reduction")
-        if name == CROSS_ENTROPY or name in _REDUCING_LOSSES:
+        if not any(parent.is_selected for parent in few.parents):
             _check_classes(pair)
-            if few.output:
-                return _OTHER
         if name == CROSS_ENTROPY and reduction == "mean":
-            return self._mean_of_labels(pair)
+            return self._mean_of_labels(pair, items)
         if name == "mean" or (name in _REDUCING_LOSSES and reduction == _MEAN):
-            return _Total(frozenset([Term.SAMPLES]))
+            return _Total(frozenset([items]))
         if name in ("sum", "nansum", CROSS_ENTROPY, "dot", "mm", "mv") or name in _REDUCING_LOSSES:
             return _Total(frozenset([Term.SUM]))
-        if name in _ALONG_AXES - {"norm", "linalg_vector_norm"} or name.startswith("index"):
+        if (name in _ALONG_AXES and not name.endswith("norm")) or name.startswith("index"):
             raise _coupled(f"uses {name} along the samples")
         self._note(f"uses {name} over the samples")
         return _OTHER
 
-    def _mean_of_labels(self, pair: _Pair) -> _Total:
+    def _mean_of_labels(self, pair: _Pair, items: Term | LabelCount) -> _Total:
         target = pair[0].arguments["target"]
         while target.name in _COPIES | _RESHAPES | _MOVES:
             (target,) = target.parents
         are_indices = target.name in _INDICES or (target.name in ("max", "min") and target.output == 1)
         is_never_ignored = are_indices and pair[0].arguments["ignore_index"] < 0
         if is_never_ignored and pair[0].arguments["weight"] is None:
-            return _Total(frozenset([Term.SAMPLES]))
+            return _Total(frozenset([items]))
         try:
             return _Total(frozenset([count_of(pair, SIZES) or Term.SAMPLES]))
         except CannotReplay:
@@ -405,7 +516,9 @@ class _Analysis:
         if isinstance(numerator, _Total) and numerator.terms in ({Term.SUM}, {Term.SAMPLES}):
             try:
                 count = count_of(_argument(pair, "other"), SIZES, power=int(Term.SAMPLES in numerator.terms))
-                if count is None or vanishes(pair[0].arguments["self"], count):
+                summed = [self._values[operand] for operand in self._operands(_argument(pair, "self"))]
+                is_of_selected = bool(summed) and all(isinstance(each, _Selected) for each in summed)
+                if count is None or (is_of_selected and summed[0][0] == count) or vanishes(pair[0].parents[0], count):
                     return _Total(frozenset([count or Term.SAMPLES]))
             except CannotReplay:
                 pass
@@ -477,8 +590,11 @@ def _reshaped_block(pair: _Pair, block: int | None) -> int | None:
 def _cut_block(pair: _Pair, block: int | None) -> int | None:
     """Return the block of rows that are joined or cut along the samples' axis, as two views of a batch are."""
     few, _ = pair
-    if few.name not in ("cat", "slice", "split", "split_with_sizes", "unsafe_split"):
+    if few.name not in ("cat", "slice", "split", "split_with_sizes"):
         raise _coupled(f"uses {few.name} along the samples")
+    bounds = {node.arguments.get("end", node.arguments.get("split_size")) or _NO_END for node in pair}
+    if len(bounds) == 1 and bounds.pop() < _NO_END:  # torch has clamped it to the few samples
+        raise _coupled(_PAIRS)
     if few.name == "slice":
         step = few.arguments["step"]
         starts = [start or 0 for start in _argument(pair, "start")]

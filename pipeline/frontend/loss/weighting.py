@@ -4,6 +4,7 @@ The leader runs the test at start-up, and every rank applies the leader's findin
 """
 
 import copy
+import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
@@ -12,7 +13,8 @@ from typing import Any, override
 
 from pipeline.core.host_data import is_host_data
 from pipeline.core.log import get_logger
-from pipeline.frontend.loss.mean import COMPARED_SAMPLES, Finding, Mean, MeanTest, Sampled, Setting, is_stock_model
+from pipeline.frontend.loss.mean import COMPARED_SAMPLES, Finding, Mean, MeanTest, Sampled, is_stock_model
+from pipeline.frontend.loss.trials import Setting
 from pipeline.loading.batch_source import BatchSource
 from pipeline.loading.counting import LabelCount
 from pipeline.loading.pairs import same_values
@@ -50,25 +52,37 @@ class DataLossTest:
         if data.own_batch is not None:
             samples = partial(Sampled.of_rows, data.own_batch)
         batch_size = task.own_batch_size or settings.nominal_batch_size
-        found = find_in_cut_model(task.model.recipe, samples, batch_size=batch_size, labels=labels, stated=stated)
+        found = find_in_cut_model(
+            task.model.recipe,
+            samples,
+            batch_size=batch_size,
+            microbatches=settings.num_microbatches,
+            labels=labels,
+            stated=stated,
+        )
         if found.mean is Mean.SUM and data.own_batch is not None and Rows(data.own_batch).numbers():
-            found = Finding(Mean.NONE)  # it may be divided by a total, which every part of the batch would receive
+            found = replace(
+                found, mean=Mean.NONE
+            )  # it may be divided by a total, which every part of the batch would receive
+        if found.counts is not None and not data.train.traits.is_divisible:  # a batch is checked by its rows
+            found = replace(found, counts=None)
         return found.to_values()
 
     def apply(self, task: Task, values: Any, settings: Settings, *, pipeline: int, pipelines: int) -> Task:
         found = Finding.from_values(values)
         data = self.data
         data.own_batch = None
+        data.counts = found.counts if found.coupling.is_per_batch else None
         is_news = found.count != data.count
         if found.mean is not Mean.COUNTED and is_counted_as_found(found):
-            data.use_found_count(found.count)
+            data.use_found_count(found.weighting)
         uneven = data.uneven or task.train is None  # a loop's own batches may have any size
         return with_finding(task, found, settings, uneven=uneven, logs=is_news, pipeline=pipeline, pipelines=pipelines)
 
 
 def is_counted_as_found(found: Finding) -> bool:
     """Whether the finding's count weights the batches. A loss that is no mean keeps the count that it had."""
-    return found.mean not in (Mean.NONE, Mean.RANDOM, Mean.EVEN_BATCHES)
+    return found.counts is not None or found.mean not in (Mean.NONE, Mean.RANDOM, Mean.EVEN_BATCHES)
 
 
 def with_finding(
@@ -119,6 +133,7 @@ def find_in_cut_model(
     samples: Callable[[], Sampled | None],
     *,
     batch_size: int,
+    microbatches: int,
     labels: LabelCount | None = None,
     stated: Mean | None = None,
     is_built_in: bool = False,
@@ -126,6 +141,7 @@ def find_in_cut_model(
     """Test the loss of a model that is cut, but whose stages are not built yet; a relaunch reuses the finding."""
     test = _CutModelTest(recipe, labels)
     test.is_known |= is_built_in
+    test.real_sizes = (batch_size, math.ceil(batch_size / microbatches))
     test.max_samples = max(2, min(COMPARED_SAMPLES, batch_size))
 
     def find() -> Finding:

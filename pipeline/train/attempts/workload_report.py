@@ -38,7 +38,7 @@ from pipeline.train.choices.layout_costs import strategy_of
 from pipeline.train.choices.microbatches import may_compare_samples, overhead_samples
 from pipeline.train.choices.overlap import with_least_memory
 from pipeline.train.emulated import emulated_block_costs, emulated_profile
-from pipeline.train.plan import AMP, RunPlan, Task, microbatch_size
+from pipeline.train.plan import AMP, RunPlan, Task, microbatch_size, wanted_microbatch_size
 from pipeline.train.profiling.benchmark import benchmark, free_memory
 from pipeline.train.profiling.measure import quick_block_costs
 from pipeline.train.profiling.memory_model import MemoryModel, device_memory, num_moments
@@ -158,6 +158,9 @@ def workload_of(plan: RunPlan, memory: MemoryModel, *, profile: ProfileCache, sp
         compares_samples=may_compare_samples(task),
         has_one_stage=max(layout.depths) == 1,
     )
+    wanted = wanted_microbatch_size(settings, task)
+    least_samples = max(least_samples, wanted)
+    least_share = least_share and max(least_share, wanted)
     return Workload(
         profile=costs,
         speed=0.0 if task.emulated_timing else speed,

@@ -6,6 +6,7 @@
     the same on GPUs, with flushes      from 1 to 4 S               4
     a loss that could not be tested     4                           4
     coupled samples                     1                           1
+    means with several counts           as for S stages, or 1       1
     a built-in model with BatchNorm                                 up to 4, of 16 samples or more
 
 A small batch may lower the count, and scarce memory may raise it. A checkpoint or existing --profile keeps its count.
@@ -25,13 +26,14 @@ from typing import Any
 from pipeline.checkpointing.resume import kept_value
 from pipeline.cluster.world import World
 from pipeline.core.attempt import current_attempt
+from pipeline.core.config.base import FIT
 from pipeline.core.host_data import is_host_data
 from pipeline.core.log import get_logger
 from pipeline.core.plugins import is_plugin
 from pipeline.core.startup import startup_phase
 from pipeline.errors import UserError, attempt
 from pipeline.models.layered import LayeredModel
-from pipeline.models.min_batch_size import BATCH_NORM, Coupling, normalises_batches
+from pipeline.models.min_batch_size import BATCH_NORM, INDEPENDENT, Coupling, normalises_batches
 from pipeline.models.profile_file import read_profile_file
 from pipeline.models.replay.batch import default_loss
 from pipeline.models.replay.cut import CutModel
@@ -47,7 +49,7 @@ from pipeline.train.choices.flushes import changing_tensor, load_unless_ample
 from pipeline.train.choices.layout_costs import strategy_of
 from pipeline.train.choices.partitioning import static_partition
 from pipeline.train.decisions import Decisions
-from pipeline.train.plan import Task, microbatch_size
+from pipeline.train.plan import SINGLE_SAMPLES, Task, microbatch_size
 from pipeline.train.profiling.memory_check import SHAPE_ESTIMATE_ERROR
 from pipeline.train.profiling.memory_model import MemoryModel, separate_pipelines
 
@@ -58,6 +60,7 @@ OVERHEAD_ROWS = {"cpu": 64, "cuda": 512}
 PIXELS_PER_ROW = 3 * 16 * 16  # a vision transformer's patch
 MAX_PER_STAGE = 4  # most micro-batches per stage that still pay off through a smaller bubble (Huang et al., 2019)
 ENOUGH_PER_STAGE = 2  # micro-batches per stage and update; splitting a preset's batch further does not pay
+WHOLE_BATCH_LOAD = 0.7  # leaves room for a partition and a schedule that are chosen for micro-batches
 
 _ONE_STAGE = "since one stage has no pipeline to fill"
 
@@ -83,13 +86,39 @@ def with_tested_loss(task: Task, settings: Settings, world: World, collectives: 
     return test.apply(task, values, settings, pipeline=world.pipeline, pipelines=world.num_pipelines)
 
 
+def may_check_batches(decisions: Decisions, memory: MemoryModel, collectives: Collectives | None) -> bool:
+    """Return whether batches are split, except that any one may run whole. All ranks call it."""
+    settings = decisions.settings
+    if settings.task != FIT or decisions.asked.microbatches is not None:
+        return False
+
+    def answer() -> bool:
+        coupling = memory.task.coupling
+        if coupling is None or not coupling.is_per_batch or memory.task.needs_single_samples:
+            return False
+        schedule = schedule_of(settings.pipeline)
+        # A relaunch plans its layout for the memory that micro-batches need.
+        if schedule.delayed or not schedule.splits_batches or current_attempt(os.environ) is not None:
+            return False
+        whole = settings.trying_flushes(each_batch=True).trying_microbatches(1)
+        return memory.is_ample(whole) or 0 < _load(whole, memory, 1) <= WHOLE_BATCH_LOAD
+
+    return bool(memory.ask_leader(collectives, answer))
+
+
 def choose_microbatches(
-    settings: Settings, memory: MemoryModel, collectives: Collectives | None, stored: Mapping[str, Any]
+    settings: Settings,
+    memory: MemoryModel,
+    collectives: Collectives | None,
+    stored: Mapping[str, Any],
+    *,
+    checks_batches: bool = False,
 ) -> int:
     """Return the micro-batch count that the leader chooses. All ranks call it; a dry run has no `collectives`.
 
     Args:
         stored: the settings of the checkpoint that the run resumes, or {}.
+        checks_batches: the result of `may_check_batches`.
     """
     workers = max(memory.world.placement.depths)
     coupling = coupling_of(memory.task)
@@ -97,10 +126,24 @@ def choose_microbatches(
         of_checkpoint = _checkpoint_count(settings, stored, workers=workers)
     else:
         of_checkpoint = _count_for_checkpoint_size(settings, stored, workers=workers)
+    choose = partial(_choose, settings, memory, stored)
+    if checks_batches:
+        unchecked = replace(memory.task, coupling=INDEPENDENT._replace(fewest_samples=memory.task.loss_samples))
+        choose = partial(
+            _for_speed, settings, replace(unchecked, has_count=True), workers=workers, device=memory.world.device.type
+        )
     count: int
-    count, reason = of_checkpoint or memory.ask_leader(collectives, lambda: _choose(settings, memory, stored))
+    count, reason = of_checkpoint or memory.ask_leader(collectives, choose)
     schedule_of(settings.pipeline).check_microbatches(count, workers=workers)
-    _log_count(count, reason, coupling)
+    if checks_batches and count > 1:
+        logger.info(
+            f"{count} micro-batches per batch, {reason}; the loss adds means with several counts, so a batch in which "
+            "these are not proportional runs whole"
+        )
+    elif of_checkpoint and memory.task.coupling and coupling and count > 1:
+        warn_of_kept_count(count, memory.task)
+    else:
+        _log_count(count, reason, coupling, _cure(settings, memory.task))
     return count
 
 
@@ -161,16 +204,20 @@ def choose_script_microbatches(
         return most, f"to leave BatchNorm {BATCH_NORM_SAMPLES} samples" if most < settings.num_microbatches else ""
 
     count = _stored_script_count(stored) if stored else None
-    if count is None or count < _min_count(settings, workers):
+    is_resumed = count is not None and count >= _min_count(settings, workers)
+    if count is None or not is_resumed:
         count, reason = memory.ask_leader(collectives, choose)
         assert count is not None
+        count = min(count, max(_min_count(settings, workers), settings.smallest_batch_size // memory.task.loss_samples))
     else:
         reason = "as in the checkpoint" if count != settings.num_microbatches else ""
         if settings.nominal_batch_sizes:  # a relaunch has divided the global batch anew
             count = ceil(count * settings.batch_size / settings.nominal_batch_size)
     count = min(count, settings.smallest_batch_size)
-    if reason and reason != _ONE_STAGE:
-        _log_count(count, reason, None if is_built_in else coupling)
+    if is_resumed and coupling and count > 1 and not is_built_in:
+        warn_of_kept_count(count, memory.task)
+    elif reason and reason != _ONE_STAGE:
+        _log_count(count, reason, None if is_built_in else coupling, _cure(settings, memory.task))
     return count
 
 
@@ -182,15 +229,36 @@ def _stored_script_count(stored: Mapping[str, Any]) -> int | None:
     return stored_microbatches(stored)
 
 
-def _log_count(count: int, reason: str, coupling: Coupling | None) -> None:
+def _cure(settings: Settings, task: Task) -> str:
+    """Return what lets the stages overlap without changing the result, if batches stay whole."""
+    is_trainer = task.own_accumulate is not None
+    if task.coupling is not None and task.coupling.may_be_mean and settings.task == FIT:
+        option = "trainer.loss_is_mean_over" if is_trainer else "count="
+        return f"if it is a mean, give the number of its items as {option} to let the stages overlap; "
+    if task.train is None and not is_trainer:  # a `Pipeline` makes an update of each batch
+        return ""
+    return f"the stages overlap with {'gradient_accumulation_steps' if is_trainer else '--accumulate'}; "
+
+
+def _log_count(count: int, reason: str, coupling: Coupling | None, cure: str) -> None:
     if coupling is None or reason == _ONE_STAGE:
         remark = "--microbatches overrides this"
     elif count == 1:
-        remark = "--microbatches would trade the result for speed"
+        remark = f"{cure}--microbatches would trade the result for speed"
     else:
         remark = f"the result differs from that of whole batches, since {coupling.reason}"
     plural = "es" if count > 1 else ""
     logger.info(f"{count} micro-batch{plural} per batch, {reason}; {remark}")
+
+
+def warn_of_kept_count(count: int, task: Task) -> None:
+    """Warn if a resumed run goes on splitting batches that a new run would keep whole."""
+    coupling = task.coupling
+    if count > 1 and coupling is not None and coupling.reason and not task.checks_batches:
+        logger.warning(
+            f"{count} micro-batches per batch, as in the checkpoint; the result differs from that of whole batches, "
+            f"since {coupling.reason}; --microbatches 1 keeps them whole"
+        )
 
 
 def kept_microbatches(decisions: Decisions, stored: Mapping[str, Any], *, workers: int) -> int | None:
@@ -230,7 +298,11 @@ def _choose(settings: Settings, memory: MemoryModel, stored: Mapping[str, Any]) 
     model = memory.task.model
     if task.needs_single_samples:
         return settings.smallest_batch_size, "since the samples differ in shape"
-    if coupling := coupling_of(task):
+    coupling = coupling_of(task)
+    fewest = _min_count(settings, max(memory.world.placement.depths))
+    if not coupling and task.loss_samples > 1 and _max_count(settings, task, settings.smallest_batch_size) < fewest:
+        coupling = Coupling(SINGLE_SAMPLES)
+    if coupling:
         return _for_coupled(settings, memory, coupling, stored)
     if isinstance(model, CutModel) and model.recipe.needs_full_microbatch:
         return settings.num_microbatches, "since the model runs at this micro-batch size but fails on two samples"
@@ -348,7 +420,7 @@ def _max_count(settings: Settings, task: Task, wanted: int) -> int:
     """Return the most micro-batches that a batch allows; the model is tried only if `wanted` makes single samples."""
     samples = task.own_batch_size or settings.smallest_batch_size
     with GENERATOR_LOCK:
-        least = 1 if 2 * wanted <= samples else task.least_samples
+        least = 1 if 2 * wanted <= samples else max(task.least_samples, task.loss_samples)
     return max(1, min(settings.smallest_batch_size, samples // least))
 
 

@@ -55,7 +55,7 @@ from pipeline.sync.model_averaging.streaming_diloco import StreamingDiLoCo
 from pipeline.sync.protocol import BaseSynchroniser, is_in_lockstep
 from pipeline.sync.registry import is_elastic
 from pipeline.train.loop.weight_order import distinct_parameters, weight_order
-from pipeline.train.plan import RunPlan, Task, make_sampler, partitioned_order, samples_read
+from pipeline.train.plan import RunPlan, Task, make_sampler, partitioned_order, samples_read, wanted_microbatch_size
 from pipeline.train.saving.stateful import SectionSynchronisers, Stateful, SynchroniserState
 from pipeline.transport.protocol import Transport
 
@@ -90,6 +90,7 @@ def plan_batches(plan: RunPlan, task: Task, collectives: Collectives) -> tuple[T
         pipelines=shards,
         pipeline=collectives.world.pipeline % shards,
         min_samples=plan.min_samples,
+        wanted_samples=wanted_microbatch_size(plan.settings, task),
         start_position=plan.position,
         order=order,
     )

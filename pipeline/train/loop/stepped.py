@@ -45,7 +45,7 @@ from pipeline.report.training_log import NullTrainingLog
 from pipeline.schedules import program as schedules
 from pipeline.schedules.validator import validate
 from pipeline.sync import make_synchroniser
-from pipeline.train.choices.microbatches import kept_microbatches
+from pipeline.train.choices.microbatches import kept_microbatches, warn_of_kept_count
 from pipeline.train.evaluation.evaluator import Evaluated, describe_failure
 from pipeline.train.evaluation.last_stages import transfer
 from pipeline.train.evaluation.validation import ValidationFeed, run_validation
@@ -53,7 +53,7 @@ from pipeline.train.loop.build_replicas import plan_batches
 from pipeline.train.loop.feeds import StepFeed
 from pipeline.train.loop.session import Session
 from pipeline.train.loop.worker import Worker
-from pipeline.train.plan import RunPlan, Split, Task, untrimmed_size
+from pipeline.train.plan import RunPlan, Split, Task, untrimmed_size, wanted_microbatch_size
 from pipeline.transport import device_waiter
 from pipeline.transport.protocol import Tensors, Transport
 
@@ -140,7 +140,6 @@ class SteppedWorker(Worker):
     Attributes:
         steps: the job's steps before the current pass, plus this pipeline's steps in the pass.
         position: where in the data the next pass begins.
-        least_samples: the smallest micro-batch that the model accepts.
         max_microbatches: the most micro-batches in a step; random numbers are keyed by this count.
     """
 
@@ -151,7 +150,7 @@ class SteppedWorker(Worker):
         self, plan: RunPlan, task: Task, collectives: Collectives, transport: Transport, slowdowns: Slowdowns
     ) -> None:
         self._order: SamplerOrder | None = None  # sample order of the last pass
-        self.least_samples = task.least_samples  # computed while the model is still whole
+        self._least_samples = task.least_samples  # computed while the model is still whole
         super().__init__(plan, task, collectives, transport, slowdowns)
         self.session = Session(self)
         self.steps = 0
@@ -206,11 +205,16 @@ class SteppedWorker(Worker):
             return self.assignment.plan.position(self._trained)
         return self.position
 
+    @property
+    def least_samples(self) -> int:
+        """The smallest micro-batch that suits the model and the loss."""
+        return max(self._least_samples, wanted_microbatch_size(self.settings, self.task))
+
     # --- a pass
 
     def plan_pass(self, data: Split) -> PassPlan:
         """Return the next pass over `data`, which ends with the epoch or at --max-steps; needs no other rank."""
-        plan = replace(self.plan, min_samples=self.least_samples, resume=ResumeState("", self.position, self.steps))
+        plan = replace(self.plan, min_samples=self._least_samples, resume=ResumeState("", self.position, self.steps))
         sampler, per_step = plan_batches(plan, replace(self.task, train=data), self.collectives)
         first = sampler.first_batch
         end = (self.position.epoch + 1) * sampler.batches_per_epoch
@@ -509,4 +513,6 @@ class SteppedWorker(Worker):
         batches_per_step = self.max_microbatches // self.plan.batch.max_microbatches
         microbatches = kept_microbatches(self.plan.decisions, resume.settings, workers=max(self.world.placement.depths))
         self.plan = self.plan.continuing(resume, microbatches=microbatches)
+        if microbatches is not None:
+            warn_of_kept_count(microbatches, self.task)
         self.max_microbatches = batches_per_step * self.plan.batch.max_microbatches

@@ -87,7 +87,16 @@ from pipeline.train.evaluation.validation import (
 )
 from pipeline.train.loop.activity import with_activity
 from pipeline.train.loop.build_replicas import make_sync_components
-from pipeline.train.plan import AMP, NO_SLOWDOWNS, RunPlan, Split, Task, is_stream, sampler_order
+from pipeline.train.plan import (
+    AMP,
+    NO_SLOWDOWNS,
+    RunPlan,
+    Split,
+    Task,
+    is_stream,
+    sampler_order,
+    wanted_microbatch_size,
+)
 from pipeline.train.prediction_rules import changes_gradients
 from pipeline.train.saving.checkpoint_manager import CheckpointManager
 from pipeline.train.saving.loss_state import loss_states
@@ -236,13 +245,14 @@ class Worker(ABC):
         If it is `interruptible`, a signal ends it early, and the result is None.
         """
         world = self.world
+        has_norm = has_batch_norm(self.task.model, without_statistics=True)
         sampler = ValidationSampler(
             size=data.size,
             batch_size=self.plan.batch.sizes[world.pipeline],
             pipelines=pipelines,
             pipeline=pipeline,
-            microbatches=self.plan.batch.microbatches[world.pipeline],
-            min_samples=2 if has_batch_norm(self.task.model, without_statistics=True) else 1,
+            microbatches=1 if self.task.checks_batches else self.plan.batch.microbatches[world.pipeline],
+            min_samples=2 if has_norm else wanted_microbatch_size(self.settings, self.task),
         )
         bucket_size = getattr(data, "bucket_size", None)
         if bucket_size is not None:
@@ -300,8 +310,9 @@ class Worker(ABC):
             options = loader_options_of(data)
             workers = self._workers if options is None else options.workers
             make_feed: Callable[..., MicrobatchFeed] = MicrobatchFeed
-            if parts > 1 and getattr(data, "by_batch", False) and not self.checkpoints.collates_parts:
-                make_feed = partial(BatchFeed, parts=parts)
+            by_batch = getattr(data, "by_batch", False) and not self.checkpoints.collates_parts
+            if parts > 1 and (by_batch or self.task.checks_batches):
+                make_feed = partial(BatchFeed, parts=parts, is_checked=self.task.checks_batches)
             feed = make_feed(
                 inputs,
                 workers=workers,

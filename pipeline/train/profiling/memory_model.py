@@ -412,7 +412,8 @@ class MemoryModel:
             return False
         if settings.chooses_microbatches:
             stays_whole = self.task.coupling is not None and self.task.coupling.reason
-            settings = settings.trying_microbatches(1 if stays_whole else settings.smallest_batch_size)
+            most = max(1, settings.smallest_batch_size // self.task.loss_samples)
+            settings = settings.trying_microbatches(1 if stays_whole else most)
         for pipeline in separate_pipelines(settings, self.world):
             load = self.load(settings, None, pipeline)
             if load is not None and load > MAX_LOAD:

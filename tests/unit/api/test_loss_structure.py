@@ -1,14 +1,19 @@
 """The test of the loss judges its operators, so samples that happen to be ordinary cannot mislead it."""
 
+import json
 import math
+import queue
+import random
 
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
 
-from pipeline.frontend.loss.mean import Mean, MeanTest, Sampled
+from pipeline.frontend.loss.mean import Finding, Mean, MeanTest, Sampled
 from pipeline.loading.counting import LabelCount
+from pipeline.models.min_batch_size import INDEPENDENT
 from pipeline.models.replay.batch import default_loss
 from pipeline.models.replay.trial import ON_CPU
 
@@ -67,6 +72,17 @@ def ignoring_zeros(z, b):
     labels = b["tags"].clone()
     labels[b["rare"]] = -100
     return F.cross_entropy(tokens(z).flatten(0, 1), labels.flatten())
+
+
+def active_tokens(z, b):
+    active = b["mask"].view(-1) == 1
+    return F.cross_entropy(tokens(z).view(-1, 4)[active], b["tags"].view(-1)[active])
+
+
+def distils_selected(z, b):
+    mask = b["mask"].unsqueeze(-1).expand(-1, -1, 4).bool()
+    student, teacher = (tokens(each).masked_select(mask).view(-1, 4) for each in (z, b["y"]))
+    return 4 * F.kl_div((student / 2).log_softmax(-1), (teacher / 2).softmax(-1), reduction="batchmean")
 
 
 def branches(z, b):
@@ -152,6 +168,10 @@ PROVEN = {
         LabelCount("w", ignored=0, adds_values=True),
         lambda z, b: (z.square().sum(1) * b["w"]).sum() / b["w"].sum(),
     ),
+    "selected": (LabelCount("rare", ignored=1), lambda z, b: F.mse_loss(z[~b["rare"]], b["y"][~b["rare"]])),
+    "selected tokens": (LabelCount("tags"), lambda z, b: tokens(z)[b["tags"] != -100].logsumexp(-1).square().mean()),
+    "active tokens": (LabelCount("tags", mask="mask"), active_tokens),
+    "distillation of selected tokens": (LabelCount("mask", ignored=0), distils_selected),
     "sum": (Mean.SUM, lambda z, b: F.cross_entropy(z, b["c"], reduction="sum") / 10),
     "autoencoder": (Mean.SUM, lambda z, b: (z + torch.randn_like(z)).square().sum() - 0.5 * (1 - z.exp()).sum()),
 }
@@ -179,6 +199,20 @@ COUPLED = {
     "centred column": with_centred_column,
     "mixup": lambda z, b: F.cross_entropy(z, b["c"][torch.randperm(len(z))]),
     "root": lambda z, b: F.mse_loss(z, b["y"]).sqrt(),
+    "the first samples": lambda z, b: z.square().mean() + z[:8].abs().mean(),
+    "the first elements": lambda z, b: z.square().mean() + z.flatten()[:40].abs().mean(),
+    "narrowed": lambda z, b: z.narrow(0, 0, min(8, len(z))).square().mean(),
+    "groups": lambda z, b: sum(group.square().mean() for group in z.split(8)),
+    "large batches": lambda z, b: z.square().mean() + (z.abs().mean() if len(z) > 8 else 0),
+    "micro-batches": lambda z, b: z.square().mean() * (2 if len(z) == 8 else 1),
+    "a floor on the size": lambda z, b: z.square().sum() / max(len(z), 16),
+    "a ceiling on the count": lambda z, b: (z * b["mask"]).sum() / b["mask"].sum().clamp(max=64),
+}
+SUMS_OF_MEANS = {
+    "class weights and MSE": lambda z, b: F.cross_entropy(z, b["c"], CLASS_WEIGHTS) + F.mse_loss(z, b["y"]),
+    "two ignored labels": lambda z, b: F.cross_entropy(z, b["c"]) + F.cross_entropy(z, b["c"], ignore_index=0),
+    "two tasks": lambda z, b: F.cross_entropy(z, b["c"]) + F.cross_entropy(z, b["d"]),
+    "tokens and selected tokens": lambda z, b: F.cross_entropy(tokens(z), b["tags"]) + distils_selected(z, b),
 }
 UNPROVEN = {
     "item": lambda z, b: z.square().sum() / max(1, b["p"].sum().item()),
@@ -189,9 +223,11 @@ UNPROVEN = {
     "if item": branches,
     "len of a selection": counts_the_selected,
     "a mean and a rare sum": lambda z, b: F.mse_loss(z, b["y"]) + (z * b["p"]).sum(),
-    "class weights and MSE": lambda z, b: F.cross_entropy(z, b["c"], CLASS_WEIGHTS) + F.mse_loss(z, b["y"]),
-    "two ignored labels": lambda z, b: F.cross_entropy(z, b["c"]) + F.cross_entropy(z, b["c"], ignore_index=0),
-    "two tasks": lambda z, b: F.cross_entropy(z, b["c"]) + F.cross_entropy(z, b["d"]),
+    "one-hot without a width": lambda z, b: (z[:, :1] * F.one_hot(b["c"])).square().mean(),
+    "isin": lambda z, b: (z[:, 0] * (1 + torch.isin(b["c"], b["d"]))).mean(),
+    "rows as a table": lambda z, b: (z + F.embedding(b["c"], z) * b["p"]).mean(),
+    "a shift by padding": lambda z, b: (z + F.pad(z, (0, 0, 1, -1)) * b["p"]).mean(),
+    "a table's first rows": lambda z, b: (z * torch.ones(40, 4).gather(1, b["tags"])).mean(),
     "labels masked by another entry": ignoring_zeros,
     "a loop over the samples": lambda z, b: sum(row.square().sum() for row in z) / len(z),
 }
@@ -216,14 +252,20 @@ def finding(loss, *, inside=False):
     torch.manual_seed(0)
     model = Model(loss if inside else None)
     whole = (lambda model, batch: model(batch)) if inside else (lambda model, batch: loss(model(batch), batch))
-    return MeanTest(model, whole, ON_CPU).find(lambda: Sampled.of_rows(BATCH))
+    return examined(model, whole)
+
+
+def examined(model, loss, stated=None):
+    test = MeanTest(model, loss, ON_CPU)
+    test.real_sizes = (32, 8)
+    return test.find(lambda: Sampled.of_rows(BATCH), stated)
 
 
 @pytest.mark.parametrize("name", PROVEN)
 def test_a_mean_or_a_sum_is_split_with_its_own_count(name):
     expected, loss = PROVEN[name]
     found = finding(loss)
-    assert found.coupling.reason == ""
+    assert found.coupling == INDEPENDENT
     assert (found.count, found.mean is Mean.SUM) == (None, True) if expected is Mean.SUM else found.count == expected
     assert found.mean.is_mean == (expected is not Mean.SUM)
 
@@ -241,6 +283,15 @@ def test_a_loss_that_cannot_be_proven_stays_whole_while_that_fits(name, inside):
     found = finding(UNPROVEN[name], inside=inside)
     assert found.coupling.reason and not found.coupling.is_strict
     assert found.mean.is_mean or found.mean is Mean.SUM  # as the values show
+
+
+@pytest.mark.parametrize("name", SUMS_OF_MEANS)
+def test_a_sum_of_means_is_split_for_the_batches_whose_counts_are_proportional(name):
+    found = Finding.from_values(json.loads(json.dumps(finding(SUMS_OF_MEANS[name]).to_values())))
+    assert found.coupling.is_per_batch and not found.coupling.is_strict
+    odd = {"c": torch.tensor([0, 0, -100, 1, 1, 1]), "tags": BATCH["tags"].index_fill(1, torch.tensor(0), -100)}
+    assert found.counts.are_proportional([(BATCH, 6), (BATCH, 6)])
+    assert not found.counts.are_proportional([(BATCH, 6), (BATCH | odd, 6)])
 
 
 def test_a_count_from_zero_leaves_out_every_negative_label():
@@ -330,3 +381,283 @@ def test_the_default_loss_of_a_model_of_ones_own_is_split():
     pairs = Sampled.of_rows((BATCH["x"], BATCH["c"]))
     found = MeanTest(nn.Linear(5, 4), default_loss, ON_CPU, labels=LabelCount(1)).find(lambda: pairs)
     assert (found.count, found.coupling.reason) == (LabelCount(1), "")
+
+
+# --- sizes
+
+
+@pytest.mark.parametrize(
+    ("loss", "fewest"),
+    [
+        (lambda z, b: z.view(-1, 1, 2, 2).squeeze().flatten(1).softmax(1).square().mean(), 2),
+        (lambda z, b: z.view(-1, 2, 2).squeeze(0).flatten(1).softmax(1).square().mean(), 2),
+        (lambda z, b: bce(z[:, :1].squeeze(), b["w"]), 2),
+        (lambda z, b: z.square().mean() if len(z) > 1 else z.mean(), 2),
+        (lambda z, b: bce(z[:, :1].squeeze(1), b["w"]).squeeze(), 1),
+    ],
+)
+def test_a_loss_that_treats_a_single_sample_differently_asks_for_two(loss, fewest):
+    assert finding(loss).coupling == INDEPENDENT._replace(fewest_samples=fewest)
+
+
+def test_a_real_batch_is_traced_without_memory():
+    seen = queue.SimpleQueue()  # a trial would undo what is added to a list
+
+    def loss(model, batch):
+        outputs = model(batch)
+        seen.put((len(outputs), outputs.is_meta))
+        return outputs.square().mean(), {"first": outputs[:8].mean().item()}
+
+    assert examined(Model(), loss).coupling == INDEPENDENT
+    sizes = [seen.get() for _ in range(seen.qsize())]
+    assert (32, True) in sizes and all(is_meta for size, is_meta in sizes if size > SAMPLES)
+
+
+def test_the_small_traces_decide_if_the_meta_device_fails_or_takes_another_path():
+    assert finding(lambda z, b: z.no_such_method() if z.is_meta else z.square().mean()).coupling == INDEPENDENT
+    assert finding(lambda z, b: (z * z if z.is_meta else z.square()).mean()).coupling == INDEPENDENT
+
+
+# --- state
+
+
+class Stateful(nn.Module):
+    """A loss that runs `step(self, outputs, mean)`, and adds what that returns to the mean."""
+
+    def __init__(self, step):
+        super().__init__()
+        self.step = step
+        self.calls = 0
+        self.total = 0.0
+        self.kept = []
+        self.table = None
+        self.register_buffer("centre", torch.zeros(4))
+        self.register_buffer("clock", torch.zeros(()))
+
+    def forward(self, z, batch):
+        mean = z.square().mean()
+        return mean + (self.step(self, z, mean) if self.training else 0)
+
+
+def centres(self, z, mean):
+    term = (z * self.centre * 0).mean()
+    self.centre.data.lerp_(z.detach().mean(0), 0.1)
+    return term
+
+
+def keeps_the_first_batch(self, z, mean):
+    self.table = z.detach().mean(0) if self.table is None else self.table
+    return (z * self.table * 0).mean()
+
+
+def warms_up(self, z, mean):
+    self.calls += 1
+    return mean * (1 - math.exp(-self.calls / 1e9))
+
+
+def starts_late(self, z, mean):
+    self.calls += 1
+    return z.abs().mean() if self.calls > 5000 else 0
+
+
+def regularises_lazily(self, z, mean):
+    self.calls += 1
+    return z.abs().mean() if self.calls % 16 == 15 else 0
+
+
+def reads_a_clock(self, z, mean):
+    self.clock += 1
+    return z.abs().mean() if self.clock > 5000 else 0
+
+
+def waits_for_a_queue(self, z, mean):
+    term = (z @ torch.cat(self.kept).T).mean() if len(self.kept) > 100 else 0
+    self.kept.append(z.detach())
+    return term
+
+
+def balances(self, z, mean):
+    term = mean / (1 + self.total)
+    self.total = 0.9 * self.total + 0.1 * mean.item()
+    return term
+
+
+def logs(self, z, mean):
+    self.calls += 1
+    self.total += mean.item()
+    self.kept.append(mean.detach())
+    self.centre += z.detach().mean(0)
+    self.average = self.centre / self.calls
+    if self.calls % 100 == 0:
+        print(f"{self.total / self.calls:.3f}")
+    return 0
+
+
+def caches(self, z, mean):
+    if self.calls < z.shape[1]:
+        self.calls = z.shape[1]
+        self.table = torch.arange(4.0)
+    return (z * self.table).mean()
+
+
+@pytest.mark.parametrize("inside", [False, True])
+@pytest.mark.parametrize("step", [centres, keeps_the_first_batch, warms_up, starts_late, waits_for_a_queue, balances])
+def test_a_loss_that_reads_what_it_has_stored_is_coupled(step, inside):
+    loss = Stateful(step)
+    coupling = finding(loss, inside=inside).coupling
+    assert "depends on what earlier calls have stored" in coupling.reason
+    assert coupling.is_strict and not coupling.may_be_mean
+    assert (loss.calls, loss.total, loss.kept, loss.table, loss.centre.any()) == (0, 0.0, [], None, False)
+
+
+@pytest.mark.parametrize("step", [regularises_lazily, reads_a_clock])
+def test_a_loss_that_branches_on_what_it_has_stored_is_not_proven(step):
+    assert "may depend on what earlier calls have stored" in finding(Stateful(step)).coupling.reason
+
+
+@pytest.mark.parametrize("inside", [False, True])
+@pytest.mark.parametrize("step", [logs, caches])
+def test_logs_and_caches_are_no_state(step, inside):
+    assert finding(Stateful(step), inside=inside).coupling == INDEPENDENT
+
+
+def test_a_teacher_that_the_loss_updates_is_state():
+    model = Model()
+    model.teacher = nn.Linear(5, 4).requires_grad_(False)
+
+    def loss(model, batch):
+        error = F.mse_loss(model(batch), model.teacher(batch["x"]))
+        model.teacher.weight.data.lerp_(model.first.weight.data, 0.01)
+        return error
+
+    assert examined(model, loss).coupling[:2] == (
+        "the loss depends on what earlier calls have stored (teacher.weight)",
+        True,
+    )
+
+
+def test_a_stated_count_vouches_for_a_backward_but_not_for_state_or_squeeze():
+    def stated(loss):
+        return examined(Model(loss), lambda model, batch: model(batch), Mean.COUNTED).coupling
+
+    assert stated(Stateful(warms_up)).is_strict and stated(Stateful(warms_up)).reason
+    assert stated(lambda z, b: bce(z[:, :1].squeeze(), b["w"])).fewest_samples == 2
+    assert stated(lambda z, b: Scaled.apply(z, False).square().mean()) == INDEPENDENT
+    assert "mixes samples" in stated(lambda z, b: Scaled.apply(z, True).square().mean()).reason
+
+
+# --- random numbers
+
+
+@pytest.mark.parametrize("draw", [np.random.rand, random.random, np.random.default_rng(0)], ids=["np", "random", "own"])
+def test_a_draw_outside_the_layers_keeps_the_batch_whole_even_if_nothing_is_mixed(draw):
+    def mixup(model, batch):
+        x = batch["x"]
+        is_mixed = (draw() if callable(draw) else draw.random()) < 1e-9
+        return model({"x": (x + x.flip(0)) / 2 if is_mixed else x}).square().mean()
+
+    assert "NumPy or random" in examined(Model(), mixup).coupling.reason
+
+
+def test_a_draw_inside_a_layer_does_not():
+    class Skipped(nn.Linear):
+        def forward(self, x):
+            return super().forward(x) * (random.random() < 0.99)
+
+    model = Model()
+    model.first = Skipped(5, 4)
+    assert examined(model, lambda model, batch: model(batch).square().mean()).coupling == INDEPENDENT
+
+
+# --- hooks and backwards
+
+
+class Scaled(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x, mixes):
+        ctx.save_for_backward(x)
+        ctx.mixes = mixes
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient / (ctx.saved_tensors[0].norm() if ctx.mixes else 2), None
+
+
+def with_backward(kind, mixes):
+    def hook(gradient):
+        return gradient / (gradient.norm() if mixes else 2)
+
+    model = Model()
+    if kind == "module":
+        model.last.register_full_backward_pre_hook(lambda module, gradients: (hook(gradients[0]),))
+    elif kind == "weight":
+        model.first.weight.register_hook(hook)
+    elif kind == "early function":
+        model.first.register_forward_hook(lambda module, args, output: Scaled.apply(output, mixes))
+
+    def loss(model, batch):
+        outputs = model(batch)
+        if kind == "tensor":
+            outputs.register_hook(hook)
+        return (Scaled.apply(outputs, mixes) if kind == "function" else outputs).square().mean()
+
+    return examined(model, loss).coupling
+
+
+@pytest.mark.parametrize("mixes", [False, True])
+@pytest.mark.parametrize("kind", ["tensor", "module", "weight", "function", "early function"])
+def test_a_backward_of_ones_own_leaves_no_proof_and_is_coupled_if_it_mixes_samples(kind, mixes):
+    coupling = with_backward(kind, mixes)
+    assert "gradient hook or a backward" in coupling.reason
+    assert coupling.is_strict == (mixes and kind != "weight")
+
+
+@pytest.mark.parametrize("is_reentrant", [False, True])
+def test_torchs_own_backwards_are_exempt(is_reentrant):
+    def loss(model, batch):
+        hidden = torch.utils.checkpoint.checkpoint(torch.tanh, model.first(batch["x"]), use_reentrant=is_reentrant)
+        return model.last(hidden).square().mean()
+
+    assert examined(Model(), loss).coupling == INDEPENDENT
+
+
+# --- modules of one's own
+
+
+class OwnLayer(nn.Module):
+    def __init__(self, function):
+        super().__init__()
+        self.weight = nn.Parameter(torch.rand(4, 4))
+        self.function = function
+
+    def forward(self, z, batch):
+        return self.function(z, self.weight, batch)
+
+
+def attention(z, weight, batch):
+    heads = F.linear(tokens(z), weight).view(len(z), 4, 2, 2).transpose(1, 2)
+    scores = (heads @ heads.mT).masked_fill(torch.ones(4, 4).tril() == 0, -math.inf)
+    return (scores.softmax(-1) @ heads).transpose(1, 2).reshape(len(z), -1)
+
+
+OWN_LAYERS = {
+    "RMS norm": lambda z, weight, b: weight[0] * z * z.pow(2).mean(-1, keepdim=True).add(1e-6).rsqrt(),
+    "torch's RMS norm": lambda z, weight, b: F.rms_norm(z, [4], weight[0]),
+    "layer norm": lambda z, weight, b: F.layer_norm(z, [4], weight[0], weight[1]),
+    "attention": attention,
+    "fused attention": lambda z, weight, b: F.scaled_dot_product_attention(*[(tokens(z) @ weight)[:, None]] * 3),
+    "class token": lambda z, weight, b: torch.cat([weight[None].repeat(len(z), 1, 1), tokens(z)], 1).softmax(1),
+}
+
+
+@pytest.mark.parametrize("name", OWN_LAYERS)
+def test_norm_and_attention_layers_of_ones_own_are_split(name):
+    model = Model(OwnLayer(OWN_LAYERS[name]))
+    assert examined(model, lambda model, batch: model(batch).square().mean()).coupling == INDEPENDENT
+
+
+def test_a_module_of_ones_own_that_divides_by_a_rare_total_is_coupled():
+    model = Model(OwnLayer(lambda z, weight, b: (z @ weight) / b["p"].sum().clamp(min=1)))
+    coupling = examined(model, lambda model, batch: model(batch).square().sum()).coupling
+    assert coupling.reason == "the loss uses a total of the batch for each sample" and coupling.is_strict

@@ -192,7 +192,7 @@ def test_a_resumed_run_keeps_its_count_which_was_4_if_none_is_stored(monkeypatch
     model = small()
     with monkeypatch.context() as patch:
         if stored is None:  # as the releases did
-            patch.setattr("pipeline.train.startup.choose_microbatches", lambda *given: None)
+            patch.setattr("pipeline.train.startup.choose_microbatches", lambda *given, **named: None)
         heturun.fit(model, pairs(8), microbatches=stored, checkpoint="run")
     seen = sizes_seen(model)
     heturun.fit(model, pairs(8), epochs=2, checkpoint="run", resume=True)

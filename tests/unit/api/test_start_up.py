@@ -324,7 +324,8 @@ def test_a_given_example_is_traced_in_place_of_the_first_samples():
     sizes = Mock()
     heturun.fit(Net(), (X, Y), loss=loss, example=(X[:3], Y[:3]), microbatches=1)
     traced, *tested, trained = (call.args[0] for call in sizes.call_args_list)
-    assert (traced, tested, trained) == (3, [6, 2, 3, 2, 4], 8)
+    assert (traced, tested[:3], tested[-2:], trained) == (3, [6, 2, 3], [2, 4], 8)
+    assert {1, 8} <= set(tested[3:-2])  # on meta tensors
 
 
 # --- what is split
