@@ -4,9 +4,12 @@ import random
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import numpy as np
 import torch
+
+HOST_GENERATORS = (random.Random, np.random.RandomState, np.random.Generator)
 
 _thread = threading.local()  # `spare`: a NumPy generator that is not in use
 
@@ -48,6 +51,23 @@ def python_and_numpy_states() -> tuple[object, ...]:
     """Return the states of the global generators of `random` and NumPy, in a form that `==` can compare."""
     numpy_state = np.random.mtrand.get_bit_generator().state["state"]
     return random.getstate(), [np.asarray(value).tolist() for value in numpy_state.values()]
+
+
+def state_of(generator: Any) -> Any:
+    """Return the state of one of the `HOST_GENERATORS`."""
+    if isinstance(generator, np.random.Generator):
+        return generator.bit_generator.state
+    return generator.getstate() if isinstance(generator, random.Random) else generator.get_state(legacy=False)
+
+
+def set_state(generator: Any, state: Any) -> None:
+    """The inverse of `state_of`."""
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    elif isinstance(generator, random.Random):
+        generator.setstate(state)
+    else:
+        generator.set_state(state)
 
 
 def seed_python_and_numpy(seed: int) -> None:

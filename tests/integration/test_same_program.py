@@ -139,6 +139,20 @@ def test_stages_draw_the_same_numbers_before_and_between_layers_that_draw(front_
         assert_close(dict(weights), plain_loop(replayed, layer=Drawing))
 
 
+@scenario("2x1")
+def test_stages_draw_the_same_numbers_from_unseeded_generators_of_the_program():
+    generators = np.random.default_rng(), np.random.RandomState(), random.Random()
+
+    def loss(model, batch):
+        weight = note("weights", sum(generator.uniform(0, 0.3) for generator in generators))
+        return mixed(model, batch, weight, lambda: 1.0)
+
+    weights = train("fit", loss)
+    if is_first_rank():
+        draws = noted("weights", 0)[-STEPS:]
+        assert_close(dict(weights), plain_loop(lambda model, batch: mixed(model, batch, draws.pop(0), lambda: 1.0)))
+
+
 @scenario("2x2")
 def test_pipelines_draw_differently_also_in_evaluation_and_the_programs_generators_stay():
     model = Net(Drawing)

@@ -4,14 +4,21 @@ import json
 from functools import partial
 from itertools import accumulate
 
+from pipeline.cluster.json_collectives import broadcast_value
+from pipeline.cluster.world import World, barrier
 from pipeline.core.log import get_logger
 from pipeline.core.startup import startup_phase
 from pipeline.errors import UserError, attempt
+from pipeline.models.global_rng import HOST_GENERATORS, set_state, state_of
 from pipeline.models.layered import LayeredModel
+from pipeline.models.probe import code_of
+from pipeline.models.python_state import Reachable
+from pipeline.models.replay.blocks import Recipe
 from pipeline.models.replay.cut import CutModel
 from pipeline.models.replay.plan_values import plan_to_values
 from pipeline.replan.findings import keeps_findings, reuse
 from pipeline.replicas.collectives import Collectives
+from pipeline.stage.json_state import decode, encode
 from pipeline.stage.rng import GENERATOR_LOCK
 from pipeline.train.plan import RunPlan, Task
 
@@ -29,6 +36,8 @@ def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> 
     partitions = [counts for counts in dict.fromkeys(plan.partitions) if len(counts) > 1]
     if not isinstance(model, CutModel) or not partitions:
         return
+    if collectives is not None and len(plan.counts) > 1:
+        _share_generators(model.recipe, collectives.world)
     if plan.spec.stages_per_worker > 1 and model.recipe.plan.carried:
         raise UserError(
             f"the forward pass stores {min(model.recipe.plan.carried)} for the next forward pass, but --pipeline "
@@ -73,6 +82,24 @@ def check_stages(plan: RunPlan, task: Task, collectives: Collectives | None) -> 
     validates = task.val is not None and (settings.validate_every or settings.evaluate)
     if validates or task.evaluation.test is not None:
         check_evaluates(model, stages=len(partitions[0]))
+
+
+def _share_generators(recipe: Recipe, world: World) -> None:
+    """Give all stages the first stage's state of the NumPy and `random` generators that the forward draws from.
+
+    Every stage repeats those draws, and a program need not seed its own generators. All stages call this.
+    """
+    if world.pipeline_group() is None:
+        return
+    changed = {holder for holder, key in recipe.plan.changed.values() if key is None}
+    holders = Reachable(recipe.template, code_of(recipe.loss)).holders if changed else {}
+    generators = [holders[name] for name in sorted(changed) if isinstance(holders.get(name), HOST_GENERATORS)]
+    if not generators:
+        return
+    barrier(world.pipeline_group(), world.timeout_s)  # unlike a broadcast, a barrier waits for a slow start-up
+    states = broadcast_value(encode(list(map(state_of, generators))), world.pipeline_group(), source=0)
+    for generator, state in zip(generators, decode(states), strict=True):
+        set_state(generator, state)
 
 
 def _check_cuts(model: CutModel, first_blocks: list[int]) -> str:
