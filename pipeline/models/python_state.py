@@ -453,7 +453,9 @@ def _equal(one: Any, other: Any, *, by_name: bool = False) -> bool:
         return len(one) == len(other) and all(map(_equal, one, other))
     if isinstance(one, _GeneratorState):
         return bool(one.text == other.text)
-    return one == other if type(one) in _SCALARS else by_name and isinstance(one, dict | list | set | deque)
+    if type(one) in _SCALARS or isinstance(one, np.number | np.bool):
+        return bool(one == other)
+    return by_name and isinstance(one, dict | list | set | deque)
 
 
 class _GeneratorState:

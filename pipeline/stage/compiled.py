@@ -61,6 +61,9 @@ class CompiledBlock:
         self._repeats = 0
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        has_old_code = (self._class, "fixed") in self._exhausted and shapes_of((args, kwargs)) in self._fixed_shapes
+        if has_old_code and is_in_dispatch_mode():  # a trial of CUDA graphs that were captured from it
+            return self._without_compiling(*args, **kwargs)
         is_fixed = (self._class, "fixed") not in self._exhausted and self._is_fixed(shapes_of((args, kwargs)))
         kind = "fixed" if is_fixed else "dynamic"
         if (self._class, kind) in self._exhausted:

@@ -2,6 +2,7 @@
 
 import argparse
 import os
+import random
 import sys
 import tempfile
 import time
@@ -214,7 +215,24 @@ def counts_in_a_host_tensor():
     return times(lambda: 1 / calls.data.add_(1)), float
 
 
+def drops_layers():
+    args = argparse.Namespace(rng=random.Random(3))
+    return times(lambda: 0.5 if args.rng.random() < 0.1 else 1.0), float
+
+
+def replaces_memory():
+    args = argparse.Namespace(centre=torch.zeros(WIDTH, device=GPU))
+
+    def extra(layer, hidden):
+        args.centre.data = 0.9 * args.centre.data + hidden.detach().mean(0)
+        return hidden - args.centre
+
+    return extra, float
+
+
 OBSTACLES = {
+    drops_layers: "its passes change args.rng",
+    replaces_memory: "its passes change args.centre",
     reads_the_clock: "its code uses time.time, in which heturun could not notice a change",
     reads_a_large_array: "its code uses array, in which",
     opens_a_file: "its code uses a file that read opens",
@@ -245,7 +263,21 @@ def writes_out_of_reach():
     return lambda layer, hidden: hidden + globals()["total".upper()].add_(0.01), float
 
 
-WRITERS = [keeps_a_centre, trains_a_teachers_norm, averages_a_teacher, writes_out_of_reach]
+def asks_for_a_length():
+    loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.zeros(10**6)))
+    return times(lambda: 1e6 / len(loader)), float
+
+
+def makes_host_tensors():
+    def extra(layer, hidden):
+        for number in (2.0, 3.0, 4.0, 5.0):
+            hidden = hidden / torch.sqrt(torch.tensor(number))
+        return hidden
+
+    return extra, float
+
+
+WRITERS = [asks_for_a_length, keeps_a_centre, trains_a_teachers_norm, averages_a_teacher, writes_out_of_reach]
 
 
 def try_homes():
@@ -287,9 +319,15 @@ def unnamed_in_a_backward():
     return lambda layer, hidden: UnnamedReversal.apply(hidden), partial(set_global, "STRENGTH")
 
 
+def in_a_replaced_tensor():
+    args = argparse.Namespace(class_weight=torch.ones(WIDTH, device=GPU))
+    change = lambda value: setattr(args, "class_weight", args.class_weight * value)  # noqa: E731
+    return times(lambda kind="class": getattr(args, f"{kind}_weight")), change
+
+
 def try_unseen_changes():
     found = {}
-    for home in (in_a_file, in_an_unnamed_global, unnamed_in_a_backward):
+    for home in (in_a_file, in_an_unnamed_global, unnamed_in_a_backward, in_a_replaced_tensor, makes_host_tensors):
         with mock.patch.object(passes.logger, "warning") as warning:
             stage, _ = run(home, graphs=True, at=8, batches=13)
         found[home.__name__] = stage.passes.replayed, [call.args[0] for call in warning.call_args_list]
@@ -297,9 +335,12 @@ def try_unseen_changes():
 
 
 def test_an_eager_trial_finds_a_change_that_the_watch_cannot_see():
-    for name, (replayed, warnings) in simulated_gpu.run(try_unseen_changes).items():
+    found = simulated_gpu.run(try_unseen_changes)
+    assert found.pop("makes_host_tensors") == (13 - 3, [])
+    for name, (replayed, warnings) in found.items():
         assert (replayed, len(warnings)) == (11 - 3, 1), name
-        assert "0.5) in place of mul(" in warnings[0] and "the updates from 8 on may be wrong" in warnings[0], name
+        cause = "a replay differs" if name == "in_a_replaced_tensor" else "0.5) in place of mul("
+        assert cause in warnings[0] and "the updates from 8 on may be wrong" in warnings[0], name
 
 
 def train_for_long():

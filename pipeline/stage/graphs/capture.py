@@ -10,6 +10,7 @@ The second eager pass is kept as the `Reference`, against which later ones show 
 """
 
 import gc
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
@@ -28,7 +29,7 @@ from pipeline.models.tensor_access import autograd_graph
 from pipeline.stage.blocks import GraphOptions
 from pipeline.stage.chunk import Chunk
 from pipeline.stage.eager_passes import as_leaves
-from pipeline.stage.graphs.comparison import PassResults, agree, precision_floor
+from pipeline.stage.graphs.comparison import NOISE_MARGIN, PassResults, agree, precision_floor
 from pipeline.stage.graphs.constant_inputs import answering_reads
 from pipeline.stage.graphs.memory import FixedGradients, FixedWeights
 from pipeline.stage.graphs.operators import CapturedOperators, Operators, TrialOperators, address_of, view_key
@@ -43,6 +44,7 @@ from pipeline.torch_internals import compiled_frames
 from pipeline.transport.protocol import Tensors
 
 TRIAL_GRADIENT = 1 / 64  # scale of the random gradients in a comparison; sums of them stay within float16
+REPLAY_DIFFERS = "a replay differs from an eager pass"
 CHANGING_GRADIENTS = "the next stage does not always send gradients for the same outputs"
 
 Compute = Callable[[Chunk, Given, Seeds], tuple[Tensors, TensorSums]]  # runs a forward with the installed weights
@@ -65,11 +67,16 @@ class _Forward(NamedTuple):
 
 
 class _Trial(NamedTuple):
-    """An eager pass: what it has computed, from which gradients of its outputs, and with which operators."""
+    """An eager pass: what it has computed, from which gradients of its outputs, and with which operators.
+
+    Attributes:
+        products: the `Operators.products` of its forward.
+    """
 
     results: PassResults
     upstream: list[Tensor | None]
     operators: Operators
+    products: Counter[str]
 
 
 @dataclass(kw_only=True)
@@ -136,6 +143,7 @@ class Captures:
         self._options = options
         self._generator = torch.cuda.default_generators[device.index or 0]
         self._stream = stream
+        self._operands: dict[int, Tensor] = {}  # what the graphs read, kept alive
         self._graphs: list[torch.cuda.CUDAGraph] = []  # includes those of a failed capture
         self._pools: dict[tuple[int, int] | None, Any] = {}  # by chunk and lane; None for all backward graphs
         self._upstream: dict[tuple[int, Layout], list[Tensor | None]] = {}  # the lanes share these buffers
@@ -157,7 +165,7 @@ class Captures:
         if reference.other_kernels is not None and (self._options.is_automatic or not is_equal):
             raise NotCapturable(reference.other_kernels)
         if not is_equal:
-            raise NotCapturable("a replay differs from an eager pass")
+            raise NotCapturable(REPLAY_DIFFERS)
         self.pairs.setdefault((chunk, given.layout), {})[lane] = pair
         self.references.setdefault((chunk, given.layout), reference)
         return pair
@@ -176,22 +184,26 @@ class Captures:
             raise NotCapturable(CHANGING_GRADIENTS)
         self._free_cached_memory()
         reserved_bytes = torch.cuda.memory_reserved(self._device)
-        captured = CapturedOperators()
+        captured = CapturedOperators(is_compiled=compiled_frames() > 0)
         pair = self._capture(chunk, lane, given, GraphSeeds(self._generator, noted), upstream, captured)
         captured.erase_results()
+        self._operands |= captured.operands
         self.pass_bytes = max(self.pass_bytes, torch.cuda.memory_reserved(self._device) - reserved_bytes)
-        other_kernels = _other_kernels(captured, expected.operators)
+        other_kernels = _other_kernels(captured.products, expected.products)
         reference = Reference(
             operators=expected.operators, seed_of=seed_of, unused=unused, noise=noise, other_kernels=other_kernels
         )
         replayed = self._replay(chunk, pair, given, seed_of, gradients)
         return pair, reference, agree(replayed, expected.results, noise, self._floor)
 
-    def check(self, chunk: int, pair: GraphPair, given: Given) -> None:
+    def check(self, chunk: int, pair: GraphPair, given: Given) -> bool:
         """Run a micro-batch eagerly, without a trace. The caller has loaded `weights`, and holds the generators' lock.
 
+        Returns:
+            False if the two cannot be compared, since this micro-batch's values select other kernels.
+
         Raises:
-            NotCapturable: it does something other than the pass that `pair` was captured from.
+            NotCapturable: it does something other than `pair`, or than the pass that `pair` was captured from.
         """
         reference = self.references[chunk, given.layout]
         compilations = compiled_frames()
@@ -200,23 +212,33 @@ class Captures:
             trial = self._run_eagerly(chunk, given, seeds, partial(self._draw_gradients, reference.unused))
             if compiled_frames() > compilations:
                 raise NotCapturable("one of its blocks had to be compiled again")
-            difference = trial.operators.difference_from(reference.operators)
-            if difference is None:
-                return
             # A library may branch on the data in an eager pass, and compute the same without a branch in a capture.
-            if trial.operators.reads != reference.operators.reads:
-                replayed = self._replay(chunk, pair, given, reference.seed_of, trial.upstream)
-                is_equal = agree(replayed, trial.results, reference.noise, self._floor)
-                self._wait_for_passes()
-                if is_equal:
-                    return
-        raise NotCapturable(difference)
+            may_branch = trial.operators.reads != reference.operators.reads
+            difference = trial.operators.difference_from(reference.operators)
+            if difference is not None and not may_branch:
+                raise NotCapturable(difference)
+
+            # Operators do not show a replaced tensor, or the numbers of a kernel that Python launches itself.
+            replayed = self._replay(chunk, pair, given, reference.seed_of, trial.upstream)
+            is_equal = agree(replayed, trial.results, reference.noise, self._floor)
+            self._wait_for_passes()
+            if is_equal:
+                return True
+            if may_branch and trial.operators.products != reference.operators.products:
+                return False
+            seeds = NotedSeeds(self._generator, reference.seed_of)
+            again = self._run_eagerly(chunk, given, seeds, lambda _: trial.upstream)
+            noise = again.results.distance_from(trial.results)  # it may have grown since the capture
+            if replayed.distance_from(trial.results) <= NOISE_MARGIN * noise:
+                return True
+        raise NotCapturable(difference or REPLAY_DIFFERS)
 
     def close(self) -> None:
         """Free the graphs and their memory, before the stream captures others."""
         self._wait_for_device()  # freeing a graph waits for it without a deadline
         self.pairs.clear()
         self._upstream.clear()
+        self._operands.clear()
         for graph in self._graphs:
             graph.reset()
 
@@ -246,7 +268,7 @@ class Captures:
             stack.callback(self._forward_state.save())
             stack.callback(self._state.save_further())
             for tensor, copy in zip(tensors, copies, strict=True):
-                stack.callback(tensor.copy_, copy)
+                stack.callback(_write_back, tensor, copy)
             yield
 
     def _forward(self, chunk: int, given: Given, seeds: Seeds) -> _Forward:
@@ -290,6 +312,7 @@ class Captures:
                 with self.weights.installed() as leaves:
                     with operators:
                         forward = self._forward(chunk, given.cloned(), seeds)
+                    products = operators.products.copy()
                     _check_leaves(forward, leaves)
                     upstream = gradients_for(forward)
                     with operators:
@@ -311,7 +334,7 @@ class Captures:
             raise NotCapturable("its forward writes to trained weights")
         if any(tensor.is_cpu for tensor in written):
             raise NotCapturable("its passes write to a tensor in host memory")
-        return _Trial(results, upstream, operators)
+        return _Trial(results, upstream, operators, products)
 
     def _restore_weights(self, weights: Sequence[Tensor], before: Sequence[Tensor]) -> bool:
         """Return whether the weights are as before. Only if not are they written, since a mixer may be reading them."""
@@ -367,8 +390,8 @@ class Captures:
             with ExitStack() as stack:
                 if any(gradient is not None for gradient in pair.upstream):
                     pair.backward = stack.enter_context(self._capturing((chunk, lane) if has_one_lane else None, None))
-                with operators:
-                    gradients = self._backward(forward, leaves, pair.upstream)
+                # Under a dispatch mode, torch would take slower, out-of-place forms of some gradients.
+                gradients = self._backward(forward, leaves, pair.upstream)
                 pair.slots = [slot for slot, gradient in enumerate(gradients.of_slots) if gradient is not None]
                 if pair.slots:
                     reached = [gradient for gradient in gradients.of_slots if gradient is not None]
@@ -443,12 +466,17 @@ def _new_graph(generators: Sequence[torch.Generator]) -> torch.cuda.CUDAGraph:
     return torch.cuda.CUDAGraph()
 
 
-def _other_kernels(captured: Operators, eager: Operators) -> str | None:
+def _write_back(tensor: Tensor, values: Tensor) -> None:
+    if tensor.is_cuda or not torch.equal(tensor, values):  # host memory may be mapped for reading only
+        tensor.copy_(values)
+
+
+def _other_kernels(captured: Counter[str], eager: Counter[str]) -> str | None:
     """Describe how a capture's matrix products and attention differ from an eager pass's; None if they do not."""
-    if captured.products == eager.products:
+    if captured == eager:
         return None
-    added = ", ".join(captured.products - eager.products) or "nothing"
-    dropped = ", ".join(eager.products - captured.products) or "nothing"
+    added = ", ".join(captured - eager) or "nothing"
+    dropped = ", ".join(eager - captured) or "nothing"
     return f"its model calls {added} in place of {dropped} during a capture"
 
 

@@ -63,8 +63,11 @@ def _header_with(header: bytes, paths: tuple[str, ...]) -> Tensor:
 
 
 def _is_constant(path: str, tensor: Tensor) -> bool:
+    if tensor.dim() != 2 or tensor.is_floating_point():
+        return False
     key = path.rstrip("]'")
-    if tensor.dim() != 2 or tensor.is_floating_point() or not key.endswith(("attention_mask", "position_ids")):
+    may_be_mask = key[-1:].isdigit() and tensor.is_cpu and tensor.shape[1] > 1  # a tuple's item has no name
+    if not (may_be_mask or key.endswith(("attention_mask", "position_ids"))):
         return False
     return torch.equal(tensor.cpu(), _constant_like(path, tensor))
 

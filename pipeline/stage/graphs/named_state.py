@@ -7,12 +7,14 @@
                   _last_lr                            named by the library's method, and tried only from its object on
 
 `Reachable` looks at all attributes, but only of the model's and the user's objects. This search goes anywhere, so it
-must be led by names: a library's object may have threads and caches of its own.
+must be led by names: a library's object may have threads and caches of its own. What only a library's method names
+is compared where that is possible, and is no obstacle otherwise, since the method may never run.
 """
 
 import dis
 import inspect
 import logging
+import random
 import sys
 import threading
 import weakref
@@ -40,6 +42,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils.data import Dataset
 
 from pipeline.core.program_code import is_users_file
 from pipeline.models.python_state import (
@@ -61,7 +64,7 @@ _VALUES = (
     *(bool, int, float, complex, str, bytes, type(None), EllipsisType, range, slice, Enum, PurePath, np.generic),
     *(np.dtype, torch.dtype, torch.device, torch.layout, torch.memory_format, torch.finfo, torch.iinfo),
 )
-_IGNORED = (*GENERATORS, logging.Logger, BaseException)  # a trial notices a draw; no result depends on the others
+_IGNORED = (logging.Logger, BaseException)  # no result depends on them
 _KERNEL_LIBRARIES = ("torch", "numpy", "triton", "typing")
 _OUTSIDE_WORLD = ("time", "posix", "_io")  # modules whose functions read the clock or files
 _CALLED_IMPLICITLY = frozenset({"__call__", "__getitem__", "__next__", "__float__", "__int__", "__len__"})
@@ -99,6 +102,7 @@ class NamedState:
     Attributes:
         holders, tensors, arrays: as in `Reachable`.
         modules: name -> a module that is in neither `modules` nor `elsewhere`.
+        names: the attributes and strings in the user's code.
         opaque: the name of something that is reached and cannot be compared, or None.
     """
 
@@ -107,11 +111,11 @@ class NamedState:
     ) -> None:
         self._held = modules
         self._elsewhere = elsewhere
-        self._names: set[str] = set()
+        self.names: set[str] = set()
         roots = [*modules.values(), *((name, value) for name, value in code.items() if _runs_users_code(value))]
         count = -1
-        while count != len(self._names):  # a name that is found late applies to the objects before it too
-            count = len(self._names)
+        while count != len(self.names):  # a name that is found late applies to the objects before it too
+            count = len(self.names)
             self._search(roots)
 
     def _search(self, roots: Sequence[tuple[str, Any]]) -> None:
@@ -131,13 +135,15 @@ class NamedState:
             seen[key, further] = value
             if issubclass(type(value), nn.Module | FunctionType):
                 depth = 0
+            self._is_behind_library = bool(further)
             if depth > 2 * MAX_DEPTH:  # a variable and its value are a step each
                 self._cannot_compare(name)
             else:
                 pending.extend((*found, depth + 1) for found in self._visit(name, value, further))
 
     def _cannot_compare(self, name: str) -> None:
-        self.opaque = self.opaque or name
+        if not self._is_behind_library:
+            self.opaque = self.opaque or name
 
     def _hold(self, name: str, holder: Any) -> None:
         self.holders[HolderKey(name, len(self.holders) + 2).text] = holder
@@ -149,8 +155,11 @@ class NamedState:
             self._hold(name, value)
             for content in contents_of(value):
                 if type(content) is str:  # it may be given to `getattr`
-                    self._names.add(content)
+                    self.names.add(content)
                 yield name, content, further
+        elif issubclass(kind, GENERATORS):
+            if not _is_global_generator(value):  # other code draws from those too, and a trial notices a pass's draws
+                self._hold(name, value)
         elif issubclass(kind, Tensor):
             self.tensors[id(value)] = name, value
             if value.is_cpu and value.numel() > MAX_ELEMENTS:
@@ -167,7 +176,7 @@ class NamedState:
         elif issubclass(kind, ModuleType):
             yield from self._visit_python_module(name, value)
         elif issubclass(kind, type):
-            yield from self._class_attributes(value, self._names | further)
+            yield from self._class_attributes(value, self.names | further)
         elif kind is FunctionType:
             yield from self._visit_function(name, value)
         elif issubclass(kind, weakref.ref):
@@ -190,7 +199,7 @@ class NamedState:
             yield from ((name, part, Names()) for part in _parts_of(function) if _runs_users_code(part))
             return
         code = function.__code__
-        self._names |= _attributes_in(code)
+        self.names |= _attributes_in(code)
         for variable, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             yield variable, cell, Names()
         for default in (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()):
@@ -232,11 +241,11 @@ class NamedState:
         else:
             yield from ((f"{name}[{index}]", item, further) for index, item in enumerate(base.__iter__(container)))
         yield from self._own_attributes(name, container, further)
-        yield from self._class_attributes(type(container), self._names | further)
+        yield from self._class_attributes(type(container), self.names | further)
 
     def _keys_to_read(self, keys: Collection[Any], further: Names) -> list[Any]:
         """Return the keys that the code names, or all if it names none."""
-        return [key for key in keys if type(key) is str and (key in self._names or key in further)] or list(keys)
+        return [key for key in keys if type(key) is str and (key in self.names or key in further)] or list(keys)
 
     def _visit_module(self, name: str, module: nn.Module) -> _Found:
         """No property of a module is evaluated, since a parametrised weight may take a step at every read."""
@@ -244,14 +253,14 @@ class NamedState:
         attributes = vars(module)
         yield from ((prefix + key, child, Names()) for key, child in module._modules.items())
         if id(module) in self._elsewhere:
-            for key in sorted(attributes.keys() & self._names):
+            for key in sorted(attributes.keys() & self.names):
                 if not isinstance(attributes[key], Tensor):
                     yield prefix + key, Variable(attributes, key), Names()
             return
         if id(module) not in self._held:
             self.modules[name] = module
         for key, value in (*attributes.items(), *module._buffers.items()):
-            if key in self._names or (callable(value) and _runs_users_code(value)):
+            if key in self.names or (callable(value) and _runs_users_code(value)):
                 yield prefix + key, value, Names()
         for table in _HOOK_TABLES:
             hooks = filter(_runs_users_code, attributes[table].values())
@@ -272,8 +281,8 @@ class NamedState:
         if isinstance(value, Mapping | Sequence) and not _is_users_class(kind):
             yield from self._computed_items(name, value, further)
             return
-        further = _with_librarys_names(kind, further, self._names)
-        names = self._names | further
+        further = _with_librarys_names(kind, further, self.names)
+        names = self.names | further
         yield from self._own_attributes(name, value, further)
         yield from self._class_attributes(kind, names)
         members = _members_of(kind)
@@ -295,7 +304,7 @@ class NamedState:
         attributes = getattr(value, "__dict__", None)
         if type(attributes) is not dict:
             return
-        names = self._names | further if further else self._names
+        names = self.names | further if further else self.names
         if not isinstance(value, Tensor | FunctionType):
             self.computed.append(Computed(f"the attributes of {name}", lambda: sorted(attributes.keys() & names)))
         for key in sorted(attributes.keys() & names):
@@ -356,6 +365,11 @@ def fingerprint(value: Any, depth: int = MAX_DEPTH) -> Any:
     return id(value), value
 
 
+def _is_global_generator(generator: object) -> bool:
+    defaults = (random._inst, np.random.mtrand._rand, torch.default_generator, *torch.cuda.default_generators)
+    return any(generator is default for default in defaults)
+
+
 def _package_of(kind: type) -> str:
     return str(kind.__module__).partition(".")[0]
 
@@ -410,6 +424,8 @@ def _runs_users_code(value: Any, depth: int = 4) -> bool:
 @cache
 def _is_called_by_others(kind: type, method: str) -> bool:
     """Whether Python or a library may call a method, as torch calls `forward`."""
+    if issubclass(kind, Dataset):  # a loss asks for its length, and a loader for its items
+        return method == "__len__"
     return method.startswith("__") or any(method in vars(base) for base in kind.__mro__ if not _is_users_class(base))
 
 

@@ -12,6 +12,7 @@ from pipeline.models.tensor_access import tensors_in
 from pipeline.torch_internals import TorchDispatchMode
 
 MAX_SHOWN_ELEMENTS = 64  # of a host tensor whose values count as an operator's numbers
+MAX_ERASED_BYTES = 64 << 20  # what a capture keeps in order to erase it takes room in the graph's pool
 _PRODUCTS = frozenset({"mm", "addmm", "bmm", "baddbmm", "_grouped_mm", "_scaled_mm", "convolution"})
 _BOOKKEEPING = frozenset({"detach", "alias"})  # how often torch calls them depends on reference counts
 _NUMBERS = (bool, int, float, complex, str, type(None), torch.dtype)
@@ -43,13 +44,14 @@ class Operators(PassMode):
         self.reads: list[str] = []
         self.products = Counter[str]()
         self._allocated: set[int] = set()
+        self._on_host: list[Tensor] = []  # kept alive, so that no other tensor takes their addresses
 
     @override
     def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         name = name_of(op)
         if name not in _BOOKKEEPING:
-            self.calls.append(f"{name}{self._describe([*args, *kwargs.values()])}")
+            self.calls.append(f"{name}{self._describe([*args, *kwargs.values()], with_values=name == 'lift_fresh')}")
         if name in _PRODUCTS or "attention" in name:
             self.products[name] += 1
         self._before(op, args, kwargs)
@@ -58,6 +60,7 @@ class Operators(PassMode):
         known = set() if name == "lift_fresh" else set(map(address_of, operands))
         allocated = [tensor for tensor in tensors_in(result) if address_of(tensor) not in known]
         self._allocated.update(map(address_of, allocated))
+        self._on_host += (tensor.detach() for tensor in allocated if tensor.is_cpu and _is_small(tensor))
         self._after(op, allocated)
         if any(tensor.is_cuda for tensor in operands) and _has_read(op, result):
             self.reads.append(self._describe(result, with_values=True))
@@ -75,8 +78,7 @@ class Operators(PassMode):
         if not isinstance(value, Tensor):
             return repr(value) if isinstance(value, _NUMBERS) else type(value).__name__
         # A host tensor that a recorded operator has made follows from that operator, or is not initialised.
-        is_number = with_values or (value.numel() <= MAX_SHOWN_ELEMENTS and address_of(value) not in self._allocated)
-        if value.is_cpu and is_number and _is_dense(value):
+        if value.is_cpu and _is_small(value) and (with_values or address_of(value) not in self._allocated):
             return f"tensor({value.tolist()})"
         return "nested" if value.is_nested else str(list(value.shape))
 
@@ -120,19 +122,38 @@ class TrialOperators(Operators):  # type: ignore[no-untyped-call]
 
 
 class CapturedOperators(Operators):  # type: ignore[no-untyped-call]
-    """Also keeps the tensors that an extension may have filled.
+    """Also keeps the tensors that the graph reads, and those that an extension may have filled.
 
     A kernel that ignores the current stream runs once during the capture, and is missing from the graph.
+
+    Args:
+        is_compiled: whether compiled code may run, whose temporaries look like tensors from before the capture.
+
+    Attributes:
+        operands: the tensors from before the capture, which their owner, such as a cache, may drop later.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_compiled: bool = False) -> None:
         super().__init__()
+        self.operands: dict[int, Tensor] = {}
+        self._is_compiled = is_compiled
         self._filled_by_others: list[Tensor] = []
+        self._bytes_left = MAX_ERASED_BYTES
+
+    @override
+    def _before(self, op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
+        for tensor in filter(_is_dense, () if self._is_compiled else tensors_in((args, kwargs))):
+            if tensor.is_cuda and address_of(tensor) not in self._allocated:
+                self.operands[address_of(tensor)] = tensor.detach()
 
     @override
     def _after(self, op: Any, allocated: Sequence[Tensor]) -> None:
-        if "empty" in name_of(op) or getattr(op, "namespace", None) != "aten":
-            self._filled_by_others += (tensor.detach() for tensor in allocated if tensor.is_cuda and _is_dense(tensor))
+        if "empty" not in name_of(op) and getattr(op, "namespace", None) == "aten":
+            return
+        for tensor in filter(_is_dense, allocated):
+            if tensor.is_cuda and tensor.nbytes <= self._bytes_left:
+                self._bytes_left -= tensor.nbytes
+                self._filled_by_others.append(tensor.detach())
 
     def erase_results(self) -> None:
         """After the capture, erase what such a kernel has left, so that a replay cannot pass for right by it."""
@@ -168,6 +189,10 @@ def _has_read(op: Any, result: Any) -> bool:
     tags = getattr(op, "tags", ())
     is_copy = name_of(op) == "_to_copy" and result.is_cpu
     return is_copy or torch.Tag.data_dependent_output in tags or torch.Tag.dynamic_output_shape in tags
+
+
+def _is_small(tensor: Tensor) -> bool:
+    return _is_dense(tensor) and tensor.numel() <= MAX_SHOWN_ELEMENTS
 
 
 def _is_dense(tensor: Tensor) -> bool:

@@ -107,7 +107,8 @@ class GraphedPasses(EagerPasses):
         self, microbatch: int, inputs: Tensors, targets: Tensors, counts: Any, chunk: int, name: int
     ) -> Tensors:
         local = self._chunks[chunk]
-        if local.segment is None or active_recorder() is not None:
+        is_needed = self.eager_reason is None or local.criterion is None  # later stages may still have graphs
+        if local.segment is None or not is_needed or active_recorder() is not None:
             return self._forward(microbatch, inputs, targets, counts, chunk, name, ())
         constants = find_constants(local.segment.instance.recipe.batches, inputs, is_first=local.first)
         outputs = self._forward(microbatch, inputs, targets, counts, chunk, name, constants)
@@ -312,11 +313,14 @@ class GraphedPasses(EagerPasses):
         self._captures.weights.load(entry)
         try:
             with self._state.lock, GENERATOR_LOCK:
-                self._captures.check(chunk, pair, given)
+                is_comparable = self._captures.check(chunk, pair, given)
         except NotCapturable as difference:
             first_doubtful = self._step - (self._updates - min(self._checked_at.values())) + 1
             doubt = f"its graphs have missed that change, so the updates from {first_doubtful:,} on may be wrong"
             self._give_up(str(difference), doubt=doubt)
+            return None
+        if not is_comparable:
+            self._give_up("its model chooses other kernels for some batches of the same shape")
             return None
         self._checked_at[chunk, given.layout] = self._updates
         return pair

@@ -7,10 +7,11 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from pipeline.models.python_state import PythonState, Reachable
 from pipeline.stage.graphs.named_state import MAX_ELEMENTS, Computed, NamedState, fingerprint
+from pipeline.torch_internals import compiled_frames
 
 _HOOK_KINDS = ("forward_pre_hooks", "forward_hooks", "backward_pre_hooks", "backward_hooks")
 
@@ -42,18 +43,26 @@ class StageState:
         self.arrays = named.arrays | outside.arrays | reachable.arrays
         self.opaque = named.opaque
         modules = [module for _, module in (reachable.modules | outside.modules).values()]
-        buffers = [buffer for module in modules for buffer in module.buffers(recurse=False)]
-        tensors = (*buffers, *(tensor for _, tensor in named.tensors.values()))
-        self.writable = [tensor for tensor in tensors if type(tensor) is Tensor and _is_plain(tensor)]
+        tensors = [buffer for module in modules for buffer in module.buffers(recurse=False)]
+        # Operators declare their other writes, which a trial then undoes; the kernels of compiled code do not.
+        may_hide_writes = compiled_frames() > 0 and any(name.endswith("_") for name in named.names)
+        tensors += (tensor for _, tensor in named.tensors.values() if may_hide_writes or tensor.numel() <= MAX_ELEMENTS)
+        if may_hide_writes:
+            tensors += (tensor for _, tensor in self.tensors.values() if type(tensor) is nn.Parameter)
+        self.writable = [tensor for tensor in tensors if _is_ordinary(tensor) and not tensor.requires_grad]
 
     def save_further(self) -> Callable[[], None]:
         """Return a function that restores the Python state that a `ForwardState` of `reachable` leaves out."""
         python_state = PythonState(self.further_holders)
         arrays = [(array, array.copy()) for _, array in self.arrays.values() if _is_small(array)]
+        memories = [(tensor, tensor.data) for _, tensor in self.tensors.values() if _is_ordinary(tensor)]
         values = [(computed, computed.value()) for computed in self.computed]
 
         def restore() -> None:
             python_state.restore()
+            for tensor, memory in memories:
+                if tensor.data_ptr() != memory.data_ptr() and not tensor.requires_grad:
+                    tensor.data = memory
             for array, before in arrays:
                 if array.tobytes() != before.tobytes():
                     np.copyto(array, before)
@@ -112,6 +121,10 @@ def _is_small(array: np.ndarray[Any, Any]) -> bool:
 
 def _is_plain(tensor: Tensor) -> bool:
     return (tensor.is_cuda or tensor.is_cpu) and tensor.layout is torch.strided and not tensor.is_inference()
+
+
+def _is_ordinary(tensor: Tensor) -> bool:
+    return type(tensor) in (Tensor, nn.Parameter) and _is_plain(tensor)
 
 
 def _place(tensor: Tensor) -> tuple[int, bool, int]:
