@@ -8,8 +8,9 @@ Under prompt tuning, or if a subclass changes the inputs of TRL's loss or overri
 `compute_ref_log_probs`, the loss computes the reference itself, and the last stage holds all layers.
 """
 
+import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -44,6 +45,26 @@ def reference_of(trainer: Any) -> Reference | None:
     if is_stock and trainer.ref_model is None and adapter is not None and not adapter.is_prompt_learning:
         return Reference(trainer)
     return None
+
+
+@contextmanager
+def keeping_checkpointing(trainer: Any) -> Iterator[None]:
+    """In the `with` block, TRL's loss leaves activation checkpointing on around its reference pass.
+
+    It switches that off only to silence a warning of torch's. The switch assigns an attribute of every layer after the
+    forward, which would join all layers in one block.
+    """
+    modules = {sys.modules[kind.__module__] for kind in type(trainer).__mro__ if kind.__module__.startswith("trl.")}
+    with ExitStack() as stack:
+        for module in modules:
+            if hasattr(module, "disable_gradient_checkpointing"):
+                unswitched = patches.DPO_REFERENCE.applied(module, disable_gradient_checkpointing=_do_nothing)
+                stack.enter_context(unswitched)
+        yield
+
+
+def _do_nothing(*arguments: Any) -> nullcontext[None]:
+    return nullcontext()
 
 
 class Reference:

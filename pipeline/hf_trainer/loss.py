@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from pipeline.core import patches
 from pipeline.core.signatures import signature_of
 from pipeline.frontend.own_module import replaced
-from pipeline.hf_trainer.dpo import Reference, reference_of
+from pipeline.hf_trainer.dpo import Reference, keeping_checkpointing, reference_of
 from pipeline.hf_trainer.loss_weights import loss_weights_of
 from pipeline.hf_trainer.precision import in_stock_precision
 from pipeline.hf_trainer.trl_metrics import TrlMetrics, has_trl_metrics, trl_class
@@ -214,7 +214,13 @@ class TrainerLoss:
         taking_metrics = nullcontext() if self.trl_metrics is None else self.trl_metrics.taking()
         with_reference = nullcontext() if self.reference is None else self.reference.supplying(model, inputs)
         precision = in_stock_precision(model, trainer.args) if self.reads_outputs else nullcontext()
-        with with_reference, taking_metrics as metrics, precision, trainer.compute_loss_context_manager():
+        with (
+            with_reference,
+            keeping_checkpointing(trainer),
+            taking_metrics as metrics,
+            precision,
+            trainer.compute_loss_context_manager(),
+        ):
             loss = trainer.compute_loss(model, inputs, num_items_in_batch=batch.get("items"))
         if self._collected is not None and (metrics or self._log_calls or self.keeps_records):
             number = int(batch["number"])

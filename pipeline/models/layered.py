@@ -116,6 +116,10 @@ class LayeredModel:
         """Return an earlier block that is known to cost the same as block `index`, or None."""
         return None
 
+    def why_uneven(self, stages: int) -> str:
+        """Name the layers that must stay together if they exceed a stage's share of the weights; otherwise ""."""
+        return ""
+
     def why_not_more_blocks(self) -> str:
         """Return a remark in brackets on layers that cannot be separated, or ""."""
         return ""

@@ -11,7 +11,6 @@ import torch
 from pipeline.cluster.hardware.cpu_limits import host_memory
 from pipeline.models.profile_file import BlockCost
 from pipeline.models.profiler import device_name
-from pipeline.models.replay.cut import CutModel
 from pipeline.placement import LOCAL, rcpu
 from pipeline.planning.balance import LayoutCosts
 from pipeline.planning.device_types import resized
@@ -98,18 +97,3 @@ def expected_gain(costs: Sequence[BlockCost], counts: Sequence[int], devices: Se
     for stage, (sender, receiver) in enumerate(pairwise(devices)):
         forwards.append(_message_s(devices, sender.host, receiver.host, costs[ends[stage + 1] - 1].output_bytes))
     return sum(cost.forward_s + cost.backward_s for cost in costs) / max(*totals, sum(forwards), 1e-12)
-
-
-def why_uneven(cut_model: CutModel, stages: int) -> str:
-    """Name the layers that must stay together if they exceed a stage's share of the weights; otherwise return ""."""
-    plan = cut_model.recipe.plan
-    model = cut_model.recipe.template
-    if not plan.joined:
-        return ""
-    start, stop, _ = plan.joined[0]
-    paths = list(plan.positions)[start : stop + 1]
-    sizes = {id(weight): weight.nbytes for path in paths for weight in model.get_submodule(path).parameters()}
-    share = sum(sizes.values()) / sum(weight.nbytes for weight in model.parameters())
-    if share <= 1 / stages:
-        return ""
-    return f"{share:.0%} of {cut_model.name}'s weights must stay on one stage{cut_model.why_not_more_blocks()}"

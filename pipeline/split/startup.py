@@ -29,7 +29,7 @@ from pipeline.models.replay.units import held_tensors
 from pipeline.models.tensor_access import hook_tables
 from pipeline.split.adapters import OutsideWeight, registered
 from pipeline.split.attributes import Attributes
-from pipeline.split.balance import StageDevice, balanced_counts, describe_device, expected_gain, why_uneven
+from pipeline.split.balance import StageDevice, balanced_counts, describe_device, expected_gain
 from pipeline.split.changes import Agreement, gradient_hook_refusal
 from pipeline.split.comparison import Verdict
 from pipeline.split.deferral import has_users_hooks
@@ -305,7 +305,7 @@ class Startup:
         division = Division(traced, counts, len(counts) - 1, len(self.drivers))
         tensors = named_tensors(traced.model, Attributes(traced.model), traced.outside)
         shares = _shares(division)
-        if obstacle := why_uneven(cut_model, len(counts)):
+        if obstacle := cut_model.why_uneven(len(counts)):
             logger.info(f"--split: {obstacle}")
         _divide(self.servers, division, counts, tensors)
         division.tune_malloc(self.device)

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.forkable(transformers=True)
 
 QUICK = ("stock_step", "own_loss", "sft", "dpo_lora")
 FURTHER = ("own_step", "mixed_precision", "seq2seq", "dpo_changed_inputs")
-DPO = ("dpo_lora", "dpo_continued", "dpo_precomputed", "dpo_resumed")
+DPO = ("dpo_lora", "dpo_with_reference", "dpo_continued", "dpo_precomputed", "dpo_resumed")
 JOBS = {  # name -> ranks, flags, scenarios; the global batch is 8
     "2x1": (2, "--placement 2x1 --batch-size 8 --microbatches 4", QUICK),
     "2x1_further": (2, "--placement 2x1 --batch-size 8 --microbatches 4", FURTHER),
@@ -133,7 +133,7 @@ def test_a_job_says_why_the_outputs_go_to_every_stage(finished, job, scenario):
 
 
 @in_jobs(*DPO, jobs=("2x1", "2x1_dpo", "V"))
-def test_under_dpo_each_layer_is_on_one_stage_only(ranks, finished, job):
+def test_under_dpo_each_layer_is_on_one_stage_only(ranks, finished, job, scenario):
     first, second = (rank["costs"]["held"] for rank in ranks)
     layers = {name for name in ranks[0]["seen"]["weights"] if ".layers." in name}
     assert first | second == layers
@@ -142,4 +142,5 @@ def test_under_dpo_each_layer_is_on_one_stage_only(ranks, finished, job):
     assert "layers a second time" not in done.stdout + done.stderr
     if "--partition" in JOBS[job][1]:
         assert len(first) == len(second)
-    assert max(rank["costs"]["loss"]["rows"] for rank in ranks) == MICROBATCH
+    rows = 2 * EVAL_BATCH if scenario == "dpo_with_reference" else MICROBATCH  # a `ref_model` evaluates whole batches
+    assert max(rank["costs"]["loss"]["rows"] for rank in ranks) == rows

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cache, partial
+from itertools import pairwise
 from typing import Any, override
 
 import torch
@@ -152,6 +153,29 @@ class CutModel(LayeredModel):
         if len(paths) == 1:
             return f" (its only layer with weights is {paths[0]}; to split it, build it from several modules)"
         return ""
+
+    @override
+    def why_uneven(self, stages: int) -> str:
+        plan = self.recipe.plan
+        model = self.recipe.template
+        paths = list(plan.positions)
+        shares = {}
+        for start, stop in pairwise([*plan.starts, len(paths)]):
+            if stop - start > 1:
+                layers = nn.ModuleList(model.get_submodule(path) for path in paths[start:stop])
+                shares[start, stop] = _count_bytes(layers) / max(1, _count_bytes(model))
+        if max(shares.values(), default=0.0) <= 1 / stages:
+            return ""
+        start, stop = max(shares, key=shares.__getitem__)
+        reason = next(span.reason for span in plan.joined if start <= span.start < stop)
+        return (
+            f"{shares[start, stop]:.0%} of {self.name}'s weights must stay on one stage "
+            f"({paths[start]} to {paths[stop - 1]} cannot be split apart, because {reason})"
+        )
+
+
+def _count_bytes(module: nn.Module) -> int:
+    return sum(weight.nbytes for weight in module.parameters())
 
 
 def cut(

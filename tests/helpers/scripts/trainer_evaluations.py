@@ -5,6 +5,7 @@
 Each scenario returns what has to equal the stock class's. Beside that, every rank writes what its layers have seen.
 """
 
+import copy
 import os
 import sys
 import traceback
@@ -309,6 +310,13 @@ def _lora(**more):
 
 def dpo_lora(run):
     return _dpo(run, _language_model(), peft_config=_lora(), arguments={"gradient_accumulation_steps": 2})
+
+
+def dpo_with_reference(run):
+    """All weights are trained, under TRL's default of activation checkpointing."""
+    transformers.set_seed(0)
+    model = llama()
+    return _dpo(run, model, ref_model=copy.deepcopy(model), arguments={"gradient_checkpointing": True})
 
 
 def dpo_continued(run):

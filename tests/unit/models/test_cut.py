@@ -77,6 +77,7 @@ def test_three_stages_have_the_loss_gradients_and_state_of_the_whole_model(name)
     layered = cut(model, family.batch(2, False), loss=family.loss)
     blocks = build_blocks(layered, 0, len(layered.blocks), 0)
     assert len(blocks) >= (2 if name in ("custom_function", "checkpointed") else 4)
+    assert bool(layered.why_uneven(3)) == (name in ("custom_function", "checkpointed"))
     ends = sorted({0, len(blocks) // 3, 2 * len(blocks) // 3, len(blocks)})
     stages = [fused(blocks[start:stop]) for start, stop in pairwise(ends)]
     for seed, (samples, other, training, autocast) in enumerate(SITUATIONS):

@@ -17,7 +17,7 @@ from pipeline.errors import UserError
 from pipeline.models.nested import decode
 from pipeline.models.profile_file import BlockCost
 from pipeline.models.replay.cut import cut
-from pipeline.split.balance import StageDevice, balanced_counts, expected_gain, why_uneven
+from pipeline.split.balance import StageDevice, balanced_counts, expected_gain
 from pipeline.split.choice import possible_models
 from pipeline.split.gpu_choice import gpu_for_script, own_gpu
 from pipeline.split.link import CPU, FRAME_BYTES, Parcel, encode, framed, unframed
@@ -152,7 +152,7 @@ class Unboxing(nn.Module):
 def test_layers_that_must_stay_together_are_named_if_they_exceed_a_stages_share():
     model = nn.Sequential(*[nn.Linear(4, 4) for _ in range(3)], Boxing(4, 4), Unboxing(), nn.Linear(4, 4))
     cut_model = cut(model, (torch.randn(2, 4), torch.tensor([0, 1])))
-    assert why_uneven(cut_model, 2) == ""
-    assert why_uneven(cut_model, 3).startswith(
+    assert cut_model.why_uneven(2) == ""
+    assert cut_model.why_uneven(3).startswith(
         "40% of Sequential's weights must stay on one stage (3 to 5 cannot be split"
     )
