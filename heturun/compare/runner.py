@@ -171,5 +171,10 @@ def remove_state(result: Result) -> None:
 
 
 def last_line(log: str) -> str:
-    """Return the last non-blank line of a log, where heturun prints the error."""
-    return next((line.strip() for line in reversed(log.splitlines()) if line.strip()), "no output")
+    """Return the last non-blank line of a log, where heturun prints the error.
+
+    >>> last_line("starting\\nerror: --epochs 0\\n")
+    '--epochs 0'
+    """
+    lines = (line.strip() for line in reversed(log.splitlines()) if line.strip())
+    return next(lines, "no output").removeprefix("error: ")

@@ -69,10 +69,6 @@ def run_split(name: str, arguments: Sequence[str], run: Callable[[], None], foll
     ignore_root_logger()
     try:
         _Worker(name, follower).run(run, shows_help=bool({"-h", "--help"} & set(arguments)))
-    except UserError as error:
-        if "HETURUN_CONTROL" not in os.environ:
-            raise
-        raise UserError(f"error: {error}") from None  # the launcher prints it as it is, below the program's own lines
     except PeerLost as error:
         with suppress(OSError, EOFError, ValueError):
             if (control := control_channel()) is not None:

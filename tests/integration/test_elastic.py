@@ -111,7 +111,7 @@ def test_usage_error_on_rank_zero_ends_all_ranks_with_one_line(tmp_path: Path, l
     (tmp_path / "bad.json").write_text("{}")
     options: dict[str, Any] = {"preduce": True, "profile": str(tmp_path / "bad.json"), "partition": None, "status": 2}
     lines = heturun(tmp_path, "local_2x2", launcher=launcher, **options).splitlines()
-    assert lines[-1].startswith(f"{tmp_path}/bad.json is not a profile") and "Traceback" not in "".join(lines)
+    assert lines[-1].startswith(f"error: {tmp_path}/bad.json is not a profile") and "Traceback" not in "".join(lines)
     assert "all replicas are gone" not in "".join(lines)
 
 

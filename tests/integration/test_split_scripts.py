@@ -143,7 +143,7 @@ for step, batch in enumerate(torch.randn(6, 4, 8)):
 def test_a_setting_that_does_not_reach_a_stage_is_refused_in_one_line(tmp_path):
     done = run_split(tmp_path, {"train.py": ANNEALS_A_SETTING, "settings.py": SETTINGS})
     assert done.returncode == 2
-    assert "error: --split: the result of 0 on stage 0 differs" in done.stderr
+    assert "\nerror: --split: the result of 0 on stage 0 differs" in done.stderr
     assert "at call 4, but still matched at call 2, probably because of settings that changed" in done.stderr
     assert "Traceback" not in done.stdout + done.stderr
 

@@ -20,6 +20,7 @@ from heturun.launch.supervisor.faults import error_of
 from heturun.launch.supervisor.hangs import Hang
 from heturun.launch.supervisor.root_cause import RootCause
 from pipeline.core.io.formatting import numbered, plural
+from pipeline.errors import UserError
 
 SHOWN_LINES = 30  # lines of output shown for a rank that has reported no error
 MAX_SUSPECTS = 4  # most suspects named in one line
@@ -126,7 +127,8 @@ class JobReport:
     def _error_lines(self, verdict: RootCause) -> list[str]:
         if verdict.message is None:
             return self.tail(verdict.rank)[-SHOWN_LINES:]
-        return verdict.message.splitlines()
+        is_refusal = verdict.error is not None and verdict.error.is_a(UserError.__name__)
+        return (f"error: {verdict.message}" if is_refusal else verdict.message).splitlines()
 
 
 @dataclass
