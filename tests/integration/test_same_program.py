@@ -4,6 +4,7 @@ import json
 import os
 import random
 from pathlib import Path
+from random import uniform
 from unittest import mock
 
 import numpy as np
@@ -151,6 +152,30 @@ def test_stages_draw_the_same_numbers_from_unseeded_generators_of_the_program():
     if is_first_rank():
         draws = noted("weights", 0)[-STEPS:]
         assert_close(dict(weights), plain_loop(lambda model, batch: mixed(model, batch, draws.pop(0), lambda: 1.0)))
+
+
+@scenario("2x1")
+def test_stages_draw_the_same_numbers_in_a_trainers_method_that_begins_to_draw_late():
+    class Late(heturun.Trainer):
+        def weight(self):
+            return note("weights", uniform(0, 1)) if self.state.global_step >= 2 else 1.0
+
+        def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+            return mixed(model, inputs, self.weight(), lambda: 1.0)
+
+    values = {"per_device_train_batch_size": 8, "max_steps": STEPS, "save_strategy": "no", "use_cpu": True}
+    with mock.patch.dict(os.environ, HETURUN_ARGS="--placement 2x1 --microbatches 1"):
+        trainer = Late(Net(), transformers.TrainingArguments("out", disable_tqdm=True, **values), train_dataset=ROWS)
+        trainer.add_callback(SeedingByRank())
+        trainer.train()
+        trainer.end()
+    if is_first_rank():
+        assert noted("weights", 0)[-2:] == noted("weights", 1)[-2:] and len(set(noted("weights", 0)[-2:])) == 2
+
+
+class SeedingByRank(transformers.TrainerCallback):
+    def on_step_end(self, *_, **__):
+        random.seed(os.environ["RANK"])
 
 
 @scenario("2x2")
