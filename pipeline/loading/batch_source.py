@@ -22,6 +22,7 @@ from pipeline.loading.startup_process import CannotSend, StartupProcess
 from pipeline.loading.streams import StreamReader
 from pipeline.loading.user_data import open_samples, startup_options
 from pipeline.loading.user_sampler import preview
+from pipeline.models.python_state import PythonState
 from pipeline.models.replay.rows import Rows
 from pipeline.stage.rng import host_generator_states
 
@@ -202,12 +203,18 @@ class BatchSource:
             if not self._collator.has_users_function or not (is_trial() or self._has_rejected):
                 return _Collated(collate(range(len(keys))))
             before = host_generator_states()
+            own = PythonState(self._own_generators)
             batch, was_rejected = collate_enough(collate, len(keys), self._batch_size, needs_rows=not is_trial())
-            return _Collated(batch, has_drawn=host_generator_states() != before, was_rejected=was_rejected)
+            has_drawn = host_generator_states() != before or bool(own.changes())
+            return _Collated(batch, has_drawn=has_drawn, was_rejected=was_rejected)
+
+    @cached_property
+    def _own_generators(self) -> dict[str, Any]:
+        return self._collator.own_generators()
 
     @override
     def __getstate__(self) -> dict[str, Any]:
-        return {name: value for name, value in vars(self).items() if name != "_probes"}
+        return {name: value for name, value in vars(self).items() if name not in ("_probes", "_own_generators")}
 
     @cached_property
     def needs_batch(self) -> bool:
@@ -217,7 +224,7 @@ class BatchSource:
         if self._original._has_drawn or self._original._has_rejected:
             return True
         size = max(self._probes)
-        return not are_same(self._probes[size], self._probe_of(size))  # the collator may have a generator of its own
+        return not are_same(self._probes[size], self._probe_of(size))  # it may draw from a library's generator
 
     @cached_property
     def traits(self) -> CollatorTraits:

@@ -27,6 +27,7 @@ from pipeline.loading.columns import (
 )
 from pipeline.loading.loader import check_same_shapes
 from pipeline.loading.padding import Padding, tokenizer_of
+from pipeline.models.python_state import GENERATORS, Reachable
 
 logger = get_logger(__name__, rank_zero_only=True)
 
@@ -101,6 +102,11 @@ class Collator:
     def has_users_function(self) -> bool:
         """Whether that function is not one of transformers', which pad and mask each sample by itself."""
         return self.has_function and not self._is_of_transformers
+
+    def own_generators(self) -> dict[str, Any]:
+        """Return, by name, the random generators that the user's function refers to."""
+        holders = Reachable(None, {"collate": self._collate}).holders
+        return {name: holder for name, holder in holders.items() if isinstance(holder, GENERATORS)}
 
     def with_function(self, collate: Collate | None) -> Collator:
         """Return the collator for a data set that may have a function of its own."""

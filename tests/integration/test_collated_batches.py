@@ -2,6 +2,7 @@
 
 import json
 import os
+import random
 from pathlib import Path
 from unittest import mock
 
@@ -142,6 +143,20 @@ def test_a_random_collator_gets_each_batch_once_and_its_rows_are_divided(data, c
         assert_close(dict(result.weights), plain_loop(map(make, in_batches(ROWS), last_weights())))
         calls = [indices for indices, _ in noted()]
         assert calls.count(list(range(8, 16))) == 1 and calls.count([16, 17, 18, 19]) == 1
+
+
+@scenario("2x1")
+def test_a_collator_that_seldom_mixes_and_has_its_own_generator_gets_whole_batches():
+    generator = random.Random(0)
+
+    def seldom(rows):
+        weight = 0.5 * (generator.random() < 1e-6)
+        note(rows, weight)
+        return mixed(rows, weight)
+
+    fit(ROWS, seldom, microbatches=8)
+    if is_first_rank():
+        assert [indices for indices, _ in noted()[-2:]] == [list(range(8, 16)), [16, 17, 18, 19]]
 
 
 @scenario("2x1")
