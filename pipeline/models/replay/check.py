@@ -6,7 +6,7 @@ from the loss to each parameter are counted in the two autograd graphs: with equ
 if a path is lost or added. Nor may the graphs of the two forwards share a node, unless the whole model's do.
 
 State that the loss writes on a later stage may matter only late in a run, as a count of steps in a schedule does. So
-the comparison is repeated with that state extrapolated, and left as it was on the stages that do not write it.
+the earlier stages must compute the same with that state extrapolated as with its first value, which they keep.
 """
 
 import zlib
@@ -110,7 +110,7 @@ def _check_late_writes(recipe: Recipe, starts: Sequence[int]) -> None:
     late = [name for name in late if name in changes]
     tolerance = _tolerance(recipe)
 
-    def run(stages: Sequence[int], values: Mapping[Name, Any], stale: Collection[Name]) -> list[Outcome] | None:
+    def run(values: Mapping[Name, Any], stale: Collection[Name]) -> Tensors | None:
         def prepare(places: Places, positions: range) -> None:
             for name, value in values.items():
                 place = places.get(name)
@@ -118,18 +118,18 @@ def _check_late_writes(recipe: Recipe, starts: Sequence[int]) -> None:
                     place.write(tree_map_only(Tensor, Tensor.clone, value))
 
         try:
-            return _run(recipe, recipe.module(), stages, training=True, prepare=prepare)
+            return _inputs_of_last_stage(recipe, starts, prepare)
         except Exception as error:  # a guess may be out of range, or a stage may take another path
             logger.debug("a forward with extrapolated state fails: %r", error)
             return None
 
     def check(values: Mapping[Name, Any]) -> bool:
-        """Refuse a name with which the stages differ from the whole model; return whether the whole model runs."""
-        expected = run([0], values, ())
+        """Refuse a name whose first value changes what the earlier stages compute; return whether they run."""
+        expected = run(values, ())
 
         def differs(stale: Collection[Name]) -> bool:
-            actual = run(starts, values, stale)
-            return actual is None or _difference(expected or (), actual, tolerance, "training") is not None
+            actual = run(values, stale)
+            return actual is None or not _are_close(expected or (), actual, tolerance)
 
         if expected is not None and differs(late) and not differs(()):
             name = next((name for name in late[:NAMED_WRITES] if differs([name])), late[0])
@@ -145,6 +145,34 @@ def _check_late_writes(recipe: Recipe, starts: Sequence[int]) -> None:
         if late and not check({name: extrapolated(*change, calls) for name, change in changes.items()}):
             for name in late[:NAMED_WRITES]:  # one guess, such as a queue's pointer, must not hide the others
                 check({name: extrapolated(*changes[name], calls)})
+
+
+def _inputs_of_last_stage(recipe: Recipe, starts: Sequence[int], prepare: Callable[[Places, range], None]) -> Tensors:
+    """Run one forward through the other stages, for each of which `prepare` changes the loss's state.
+
+    The last stage is left out, so that the code after the model logs and saves nothing for a step that is made up.
+    """
+    model = recipe.module()
+    with trial_of(model, recipe.loss, recipe.conditions) as trial, seeded(0):
+        instance = Instance(recipe, model)
+        tensors = recipe.example
+        for first, stop in pairwise(starts):
+            trial.reset()
+            segment = Segment(instance, range(first, stop), recipe.conditions.device, trial.compute)
+            prepare(Places(instance, recipe.loss, trial.probe.reachable), segment.positions)
+            tensors = _forward(trial, segment, tensors, 0)
+        return tuple(tensor if is_host_data(tensor) else tensor.detach() for tensor in tensors)
+
+
+def _are_close(expected: Tensors, actual: Tensors, tolerance: float) -> bool:
+    """Whether a stage has sent the same tape twice, and the same tensors up to rounding."""
+
+    def is_close(one: Tensor, other: Tensor) -> bool:
+        if one.is_complex() and other.is_complex():
+            return is_close(torch.view_as_real(one), torch.view_as_real(other))
+        return relative_error(one, other) <= tolerance if one.is_floating_point() else one.tolist() == other.tolist()
+
+    return len(expected) == len(actual) and all(map(is_close, expected, actual))
 
 
 def _first_changes(recipe: Recipe, names: Collection[Name]) -> dict[Name, tuple[Any, Any]]:
@@ -224,22 +252,11 @@ def _tolerance(recipe: Recipe) -> float:
     return TF32_TOLERANCE if recipe.conditions.device.type == "cuda" else TOLERANCE
 
 
-def _run(
-    recipe: Recipe,
-    model: nn.Module,
-    starts: Sequence[int],
-    *,
-    training: bool,
-    prepare: Callable[[Places, range], None] | None = None,
-) -> list[Outcome]:
-    """Run stage after stage, each from the model's original state and through all forwards, as its worker would.
-
-    Args:
-        prepare: changes the loss's state for a stage at these positions; only one forward then runs.
-    """
+def _run(recipe: Recipe, model: nn.Module, starts: Sequence[int], *, training: bool) -> list[Outcome]:
+    """Run stage after stage, each from the model's original state and through all forwards, as its worker would."""
     with trial_of(model, recipe.loss, recipe.conditions) as trial, seeded(0):
         instance = Instance(recipe, model)
-        forwards = range(2 if training and prepare is None else 1)
+        forwards = range(2 if training else 1)
         tensors = [recipe.example for _ in forwards]
         outcomes = [Outcome() for _ in forwards]
         for first, stop in pairwise((*starts, len(recipe.plan.starts))):
@@ -247,8 +264,6 @@ def _run(
             for number in forwards:
                 compute = partial(_compute, trial, outcomes[number])
                 segment = Segment(instance, range(first, stop), recipe.conditions.device, compute)
-                if prepare is not None:
-                    prepare(Places(instance, recipe.loss, trial.probe.reachable), segment.positions)
                 tensors[number] = _forward(trial, segment, tensors[number], number)
         names = {id(parameter): name for name, parameter in model.named_parameters()}
         # All stages run in this process, so a tensor that bypasses a cut in a global store still arrives. But the
@@ -256,7 +271,7 @@ def _run(
         graphs = [
             {node for node in autograd_graph([loss.grad_fn]) if not hasattr(node, "variable")} for loss, *_ in tensors
         ]
-        outcomes[0].crosses_forwards = len(graphs) > 1 and not graphs[0].isdisjoint(graphs[1])
+        outcomes[0].crosses_forwards = training and not graphs[0].isdisjoint(graphs[1])
         for outcome, (loss, *_) in zip(outcomes, tensors, strict=True):
             outcome.loss = loss.detach().float()
             outcome.paths.update({names[key]: count for key, count in _paths(loss).items() if key in names})

@@ -10,7 +10,7 @@ The model's weights and buffers have their own place in a checkpoint, and are le
 """
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from types import CellType
 from typing import Any, NamedTuple
 
@@ -18,15 +18,18 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from pipeline.core.log import get_logger
 from pipeline.models.probe import code_of
 from pipeline.models.python_state import HolderKey, Reachable, Variable, contents_of, fill, is_users_class
 from pipeline.models.replay.batch import Loss
 from pipeline.models.replay.intercept import Unit
 from pipeline.models.replay.plan import END, Plan
-from pipeline.models.replay.run import run_whole
+from pipeline.models.replay.run import run_trial, run_whole
 from pipeline.models.replay.shell import ModuleTree
 from pipeline.models.replay.trial import Trial
-from pipeline.torch_internals import DisableTorchFunction
+from pipeline.torch_internals import DisableTorchFunction, tree_map_only
+
+logger = get_logger(__name__, rank_zero_only=True)
 
 IN_PLACE = "in place"  # the key of a tensor's own values
 STAMPED_ELEMENTS = 64  # how many values of a tensor are compared, since a write through `.data` leaves no other mark
@@ -150,7 +153,7 @@ def find_writes(plan: Plan, trial: Trial, loss: Loss, batch: Callable[[], Any], 
     def stamps() -> dict[Name, Any]:
         with DisableTorchFunction():
             of_tensors: dict[Name, Any] = {(name, IN_PLACE): _stamp(tensor) for name, tensor in tensors.items()}
-        return of_tensors | dict(places.values_in({*changed, *(holder for holder, _ in positions)}))
+        return of_tensors | dict(places.values_in(changed))
 
     def note_writes() -> None:
         now = stamps()
@@ -164,12 +167,20 @@ def find_writes(plan: Plan, trial: Trial, loss: Loss, batch: Callable[[], Any], 
         position = max(position, plan.positions.get(unit.path, 0))
         return trial.compute(unit, call)
 
-    before = stamps()
-    for _ in range(2):  # the first call may only make the state
+    def forward() -> None:
+        nonlocal position
         position = 0
         with trial.forward():
             run_whole(tree, loss, batch(), None, compute)
         note_writes()
+
+    before = stamps()
+    forward()  # the first call may only make the state
+    first_positions = positions.copy()
+    positions.clear()
+    forward()
+    written_again = set(positions)
+    positions |= {name: max(first, positions.get(name, 0)) for name, first in first_positions.items()}
     last_values = dict(places.values_in(places.holders))
     positions = {(name, IN_PLACE): END for name in tensors} | positions
     for name, value in last_values.items():
@@ -181,7 +192,38 @@ def find_writes(plan: Plan, trial: Trial, loss: Loss, batch: Callable[[], Any], 
             plan.loss_writes.append((*name, position))
             if _is_log(places.holders.get(name[0]), first_values.get(name), value):
                 plan.loss_logs.add(name[0])
+    stored = [(holder, key) for holder, key, _ in plan.loss_writes if holder not in plan.loss_logs]
+    if stored and (lost := _lost_set_up(trial, places, stored, lambda: run_trial(trial, loss, batch()))):
+        plan.loss_logs.update(holder for holder, _ in stored)
+        if not written_again.isdisjoint(stored):
+            logger.warning(
+                f"warning: a resumed run starts {describe(min(written_again.intersection(stored), key=str))} afresh, "
+                f"since with its stored value the loss would not set {describe(lost)}; set that before training"
+            )
     trial.reset()
+
+
+def _lost_set_up(trial: Trial, places: Places, stored: Sequence[Name], forward: Callable[[], Any]) -> Name | None:
+    """Return what the forwards so far have set up, such as a log writer, and a resumed run would not set up again."""
+
+    def set_up() -> set[Name]:
+        changed = {name: place for name in trial.probe.python_state.changes().values() if (place := places.get(name))}
+        entries = {name: place for name, place in changed.items() if not isinstance(place.holder, list | deque)}
+        return {name for name, place in entries.items() if place.key == "training" or not is_state(place.read())}
+
+    made = set_up()
+    if not made:
+        return None
+    found = [place for name in stored if (place := places.get(name))]
+    values = [tree_map_only(Tensor, lambda tensor: tensor.detach().clone(), place.read()) for place in found]
+    trial.reset()
+    for place, value in zip(found, values, strict=True):
+        place.write(value)
+    try:
+        forward()
+    except Exception as error:
+        logger.debug("the loss fails with its stored state: %r", error)
+    return min(made - set_up(), key=str, default=None)
 
 
 def _stamp(tensor: Tensor) -> str:

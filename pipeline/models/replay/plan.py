@@ -70,7 +70,7 @@ class Plan:
         written: the tensors outside the state dict that a forward writes to.
         written_state: the tensors in the state dict that a forward writes to, other than the statistics of norm layers.
         loss_writes: (holder, key, position of the last write) of the loss's state; see `loss_state.py`.
-        loss_logs: the holders among these that are growing lists of scalars.
+        loss_logs: the holders among these that checkpoints leave out, such as growing lists of scalars.
         draws_on_host: whether the loss or the forward may draw from the global generators of NumPy or `random`.
         evaluation_error: why the model cannot be evaluated in stages, or "" if it can; None if that was not tried.
         problem_type: what a classifier of transformers has inferred from its labels, and noted in its config.
