@@ -204,6 +204,7 @@ COUPLED = {
     "narrowed": lambda z, b: z.narrow(0, 0, min(8, len(z))).square().mean(),
     "groups": lambda z, b: sum(group.square().mean() for group in z.split(8)),
     "large batches": lambda z, b: z.square().mean() + (z.abs().mean() if len(z) > 8 else 0),
+    "CTC of large batches": lambda z, b: PROVEN["CTC"][1](z, b) * (2 if len(z) > 8 else 1),
     "micro-batches": lambda z, b: z.square().mean() * (2 if len(z) == 8 else 1),
     "a floor on the size": lambda z, b: z.square().sum() / max(len(z), 16),
     "a ceiling on the count": lambda z, b: (z * b["mask"]).sum() / b["mask"].sum().clamp(max=64),
