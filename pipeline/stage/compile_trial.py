@@ -16,9 +16,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from pipeline.core.log import get_logger
 from pipeline.models.boundary import Call
 from pipeline.stage.rng import generators_of
 from pipeline.torch_internals import DropoutBase, tree_leaves, tree_map_only
+
+logger = get_logger(__name__)
 
 NOISE_MARGIN = 3.0  # compiled code may be this many times further from float32 than eager code
 VALUE_FLOOR = 0.005  # relative errors of outputs below this pass, as TF32 causes them
@@ -90,6 +93,9 @@ class BlockTrial:
         value_floor = VALUE_FLOOR if self._amp is None else VALUE_EPSILONS * torch.finfo(self._amp).eps
         for kind in exact:
             floor = GRADIENT_FLOOR if kind.endswith("gradients") else value_floor
+            if errors[kind]:
+                distances = f"{max(errors[kind]):.2%} compiled, {max(noise[kind]):.2%} eager"
+                logger.debug(f"the {kind} of {self._name} differ from float32 by up to {distances}")
             for error, eager_error in zip(errors[kind], noise[kind], strict=True):
                 if isfinite(eager_error) and not error <= max(NOISE_MARGIN * eager_error, floor):
                     raise Mismatch(f"the compiled {kind} of {self._name} differ from the eager ones by {error:.1%}")
