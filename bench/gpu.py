@@ -39,6 +39,7 @@ from pipeline.loading.loader import TargetSupply, next_microbatch
 from pipeline.models import build_whole
 from pipeline.models.criterion import BertPretraining, Classification, Criterion
 from pipeline.models.layered import LayeredModel, build_blocks, tie
+from pipeline.report.utilisation import peak_flops
 from pipeline.schedules.orders import SCHEDULES
 from pipeline.schedules.pipeline_spec import PipelineSpec
 from pipeline.schedules.program import max_in_flight, program
@@ -61,18 +62,6 @@ MICROBATCHES = 4  # per batch, with two stages
 PLAIN = "plain PyTorch loop"
 ONE = "ours, one stage"
 TWO = {"ours, two stages, 1f1b": "1f1b", "ours, two stages, pipedream": "pipedream"}
-
-PEAK_TFLOPS = {  # dense bf16, from vendor data sheets; the longest matching name wins
-    "A10": 125, "A10G": 70, "A100": 312, "A30": 165, "A40": 150, "A800": 312, "B200": 2250, "GH200": 989, "H100": 989,
-    "H100 NVL": 835, "H100 PCIe": 756, "H20": 148, "H200": 989, "H800": 989, "L4": 121, "L40": 181, "L40S": 362,
-    "RTX 3090": 71, "RTX 4090": 165, "RTX A6000": 155,
-}  # fmt: skip
-
-
-def peak_flops(device_name: str) -> float | None:
-    """Return the peak FLOP/s of the named GPU, or None if it is unknown."""
-    known = [name for name in PEAK_TFLOPS if name in device_name]
-    return PEAK_TFLOPS[max(known, key=len)] * 1e12 if known else None
 
 
 # --- workloads

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from pipeline.loading.epochs import StepSchedule
 from pipeline.report.log_format import metrics_text
+from pipeline.report.utilisation import utilisation_text
 
 RECENT_LINES = 10  # the speed over this many lines predicts the time left
 
@@ -104,6 +105,8 @@ class StepLines:
         parts.append(f"{_speed(values['samples_per_s'])} samples/s")
         if "tokens_per_s" in values:
             parts.append(f"{_speed(values['tokens_per_s'])} tokens/s")
+        if utilisation := utilisation_text(values):
+            parts.append(utilisation)
         parts.append(f"{short_duration(left_s)} left")
         return f"{self.position(step)}: {', '.join(parts)}"
 

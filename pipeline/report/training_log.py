@@ -35,6 +35,7 @@ from pipeline.report.metrics_logger import MetricsLogger, Traffic, Window
 from pipeline.report.peak_memory import peak_memory_bytes
 from pipeline.report.skipped_updates import OVERFLOWS, all_samples, for_means, set_aside
 from pipeline.report.step_lines import StepLines
+from pipeline.report.utilisation import Gpus
 from pipeline.report.writers import GROUPS, JsonLines, RetryingWriter, ScalarWriter, TensorBoard, group_sizes
 
 if TYPE_CHECKING:
@@ -157,6 +158,7 @@ class TrainingLog:
         on_window: called with the batches done and the values of every progress line.
         live_batch: tracks an elastic job's global batch as pipelines leave and join.
         loss_scale: under float16, returns the loss scale, and the overflows that this pipeline has had to report.
+        flops_per_sample: those of training the model, if the log is to show how busy the GPUs are.
     """
 
     def __init__(
@@ -181,7 +183,11 @@ class TrainingLog:
         of_updates: Mapping[str, Any] = MappingProxyType({}),
         live_batch: LiveBatch | None = None,
         loss_scale: Callable[[], tuple[float, int]] | None = None,
+        flops_per_sample: float | None = None,
     ) -> None:
+        self._flops_per_sample = flops_per_sample
+        self._gpus: Gpus | None = None
+        self._live: Collection[int] | None = None  # the pipelines that were live at the last update
         self._live_batch = live_batch
         self._loss_scale = loss_scale
         self._own_overflows = 0  # overflows already counted in this pipeline's sums
@@ -277,12 +283,20 @@ class TrainingLog:
     def _extra_updates(self) -> float:
         return 0.0 if self._live_batch is None else self._live_batch.extra_updates
 
-    def begin(self, batches: int, batch_index: int | None, setup: Mapping[str, Any] = MappingProxyType({})) -> None:
+    def begin(
+        self,
+        batches: int,
+        batch_index: int | None,
+        setup: Mapping[str, Any] = MappingProxyType({}),
+        gpus: Gpus | None = None,
+    ) -> None:
         """Start or resume after `batches` batches, at this global batch; None if the others are already training.
 
         Args:
             setup: what start-up has decided, for the record of the settings.
+            gpus: the job's GPUs, if all workers have one. A pipeline that joins learns them in `take_over`.
         """
+        self._gpus = gpus
         if batches and batch_index is not None and _continues_run(self._settings):
             self._purge_step = self._step_schedule.updates_after(batches) + 1
         self.log.settings({**self._settings.to_values(), **setup}, batches=batches)
@@ -307,6 +321,7 @@ class TrainingLog:
 
     def see_pipelines(self, batches: int, live: Collection[int]) -> None:
         """Note which pipelines are `live` after `batches` batches, and say so if that changes the global batch."""
+        self._live = live
         if self._live_batch is not None:
             line = self._live_batch.see(self._step_schedule.updates_after(batches), live)
             if line:
@@ -320,6 +335,9 @@ class TrainingLog:
 
     def running_state(self) -> dict[str, Any]:
         """Return what a pipeline that joins needs in order to continue this log; safe to call from any thread."""
+        return {**self._counters(), "gpus": self._gpus and list(self._gpus)}
+
+    def _counters(self) -> dict[str, Any]:
         counts = {"extra_updates": self._extra_updates, "skipped_updates": self._skipped_updates}
         return {"totals": self.totals.to_values(), "sent": list(self.log.sent), **counts}
 
@@ -328,6 +346,7 @@ class TrainingLog:
         self.totals.load(state["totals"], age_s=age_s)
         self.totals.resume()
         self.log.sent = Traffic(*state["sent"])
+        self._gpus = None if state["gpus"] is None else Gpus(*state["gpus"])
         self._load_counts(state)
 
     def _load_counts(self, state: Mapping[str, Any]) -> None:
@@ -468,6 +487,8 @@ class TrainingLog:
         more = {} if self._grad_norm is None else {"grad_norm": float(self._grad_norm)}
         if (tokens := sums.get(INPUT_TOKENS, sums.get("words"))) and sums.get("samples") and seconds > 0:
             more["tokens_per_s"] = tokens / sums["samples"] * samples / seconds  # some pipelines' sums may be late
+        if seconds > 0:
+            more |= self.utilisation(samples / seconds)
         printed = list(more) if self._settings.task == FIT else []
         if self._loss_scale is not None:
             more["loss_scale"], _ = self._loss_scale()
@@ -491,6 +512,12 @@ class TrainingLog:
         self._window_busy = busy
         self._window = []
         self._on_window(batches, values)
+
+    def utilisation(self, samples_per_s: float) -> dict[str, float]:
+        """Return `Gpus.utilisation` at this speed of the live pipelines; {} if the FLOPs or the GPUs are not known."""
+        if self._gpus is None or not self._flops_per_sample:
+            return {}
+        return self._gpus.utilisation(self._flops_per_sample * samples_per_s, self._live)
 
     def _close_epoch(self, batches: int, extra: Mapping[str, float] = MappingProxyType({})) -> None:
         if self._own_writer is not None:
@@ -548,7 +575,7 @@ class TrainingLog:
             "curve": finite(self.log.curve),
             "validations": finite(self.log.validations),
             "reached": finite(self.log.reached),
-            **self.running_state(),
+            **self._counters(),
             "run_name": self._run_name,
         }
 

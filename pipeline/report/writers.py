@@ -182,6 +182,8 @@ class TensorBoard:
             "window": {
                 "samples_per_s": "Performance/samples_per_s",
                 "tokens_per_s": "Performance/tokens_per_s",
+                "tflops_per_gpu": "Performance/tflops_per_gpu",
+                "mfu": "Performance/mfu",
                 "grad_norm": "Performance/grad_norm",
                 "loss_scale": "Performance/loss_scale",
                 "skipped_updates": "Performance/skipped_updates",

@@ -278,6 +278,7 @@ def write_summary(worker: FitLoop) -> None:
         **worker.log.curves(),
     }
     local_results["job"] = worker.log.totals.now()._asdict() if isinstance(worker.log, TrainingLog) else None
+    local_results["utilisation"] = worker.log.utilisation(1.0) if isinstance(worker.log, TrainingLog) else {}
     worker.log.close()
     worker.transport.close()
     written = False
@@ -301,7 +302,9 @@ def _write_gathered(gathered: Sequence[Mapping[str, Any]], out: str, *, plots: b
     last_stage = next((results for results in gathered if results["curve"]), gathered[-1])
     curves = {name: last_stage[name] for name in ("curve", "validations", "reached", "timed")}
     job = None if last_stage["job"] is None else Totals(**last_stage["job"])
-    write_reports(out, reports, plots=plots, job=job, cores=usable_cores(), **curves)
+    write_reports(
+        out, reports, plots=plots, job=job, cores=usable_cores(), unit_utilisation=last_stage["utilisation"], **curves
+    )
 
 
 def log_on_rank_zero(world: World) -> Callable[[str], None]:

@@ -80,14 +80,6 @@ def test_the_readme_lists_exactly_the_scripts() -> None:
     assert listed == {script.name for script in BENCH.glob("*.py")}
 
 
-def test_peak_flops_uses_the_best_matching_gpu_name(gpu: Any) -> None:
-    assert gpu.peak_flops("NVIDIA H200") == 989e12
-    assert gpu.peak_flops("NVIDIA A100-SXM4-80GB") == 312e12
-    assert gpu.peak_flops("NVIDIA L40S") == 362e12
-    assert gpu.peak_flops("NVIDIA H100 PCIe") == 756e12
-    assert gpu.peak_flops("Some Card") is None
-
-
 def test_resnet50_training_flops_are_three_forwards_minus_the_input_gradient(gpu: Any) -> None:
     forward = 2 * 4.089e9  # multiplications and additions at 224 x 224 (He et al., 2015, and torchvision's table)
     stem = 2 * 64 * 112 * 112 * 3 * 49

@@ -10,29 +10,22 @@ The run's choice depends on no device, so all ranks make the same, and checkpoin
 
 from pipeline.checkpointing.resume import kept_value
 from pipeline.cluster.world import World
-from pipeline.core.config.base import FIT
 from pipeline.core.log import get_logger
-from pipeline.core.plugins import is_plugin
 from pipeline.models.criterion import BertPretraining, Classification
-from pipeline.models.replay.cut import CutModel
 from pipeline.settings import Settings
 from pipeline.train.decisions import Decided
 from pipeline.train.plan import RunPlan, Task, is_stream
+from pipeline.train.run_setup import has_built_in_model
 
 logger = get_logger(__name__, rank_zero_only=True)
 
 MIN_UPDATES = 1000
-KNOWN_PACKAGES = ("torch", "torchvision", "transformers", "pipeline")
 
 
 def is_built_in(settings: Settings, task: Task) -> bool:
-    """Return whether the model and the loss are heturun's own, also in a user's copy of a training script."""
-    if settings.task == FIT or is_plugin(settings.model) or settings.loss is not None or settings.emulate:
-        return False
-    if isinstance(task.model, CutModel) or type(task.criterion) not in (Classification, BertPretraining):
-        return False
-    classes = {type(module) for block in task.model.skeletons for module in block.modules()}
-    return all(kind.__module__.partition(".")[0] in KNOWN_PACKAGES for kind in classes)
+    """Return whether the model and the loss are heturun's own."""
+    is_loss_built_in = settings.loss is None and type(task.criterion) in (Classification, BertPretraining)
+    return is_loss_built_in and has_built_in_model(settings, task)
 
 
 def why_no_trial(plan: RunPlan, task: Task, world: World) -> str:

@@ -57,7 +57,7 @@ from pipeline.train.loop.worker import Worker, host_ranks, input_ranks
 from pipeline.train.lr.scheduler import LRScheduler
 from pipeline.train.lr.user_scheduler import UserLRScheduler
 from pipeline.train.plan import Split, batching_of, is_stream
-from pipeline.train.run_setup import describe_setup
+from pipeline.train.run_setup import describe_setup, flops_per_sample, gather_devices, gpus_of
 from pipeline.train.saving.stateful import Stateful
 from pipeline.train.start_report import describe_updates
 
@@ -214,7 +214,9 @@ class FitLoop(Worker):
 
     def _begin_log(self, first_batch_index: int | None) -> None:
         """Record the run's setup; training time counts from the first segment. All ranks call it."""
-        self.log.begin(self.batches, first_batch_index, describe_setup(self.plan, self.task, self.collectives))
+        devices = gather_devices(self.plan, self.collectives)
+        setup = describe_setup(self.plan, self.task, self.world, devices)
+        self.log.begin(self.batches, first_batch_index, setup, gpus_of(devices, self.world.placement.depths))
         self.log.pause()
         if isinstance(self.log, TrainingLog):
             self.replicas.attach_log(self.log)
@@ -711,6 +713,7 @@ class FitLoop(Worker):
             of_updates=describe_updates(self.plan, self.world.placement.depths),
             live_batch=live_batch,
             loss_scale=self._loss_scale if self.settings.amp == "fp16" else None,
+            flops_per_sample=flops_per_sample(self.settings, self.task, self.world),
         )
 
     def _loss_scale(self) -> tuple[float, int]:

@@ -51,6 +51,7 @@ class Harness:
         is_logging_rank: bool = True,
         add: Any = dict,
         own_writer: Any = None,
+        flops_per_sample: float | None = None,
         **values: Any,
     ) -> None:
         self.said = LINES[-1]
@@ -65,7 +66,7 @@ class Harness:
         options: dict[str, Any] = {
             "is_logging_rank": lambda: is_logging_rank, "rate": lambda update: 0.1,
             "progress": lambda *_: None, "busy_s": lambda: 0.0, "device": "cpu", "run_name": "run",
-            "clock": self.watch, "own_writer": own_writer,
+            "clock": self.watch, "own_writer": own_writer, "flops_per_sample": flops_per_sample,
         }  # fmt: skip
         listeners = AsynchronousExchange(self, lambda: is_logging_rank) if elastic else SynchronousExchange(self)
         length = BATCH if elastic else 2 * BATCH  # samples per global batch index: of one pipeline, or of both
