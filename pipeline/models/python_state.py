@@ -202,6 +202,8 @@ def _referred_by_code(name: str, value: Any) -> Iterator[tuple[str, Any]]:
         yield from zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
         yield from ((name, default) for default in value.__defaults__ or ())
         if is_users_file(value.__code__.co_filename):
+            if vars(value):  # as in `loss.calls += 1`
+                yield value.__name__, vars(value)
             names = globals_in(value.__code__)
             yield from (
                 (variable, Variable(value.__globals__, variable)) for variable in names if variable in value.__globals__

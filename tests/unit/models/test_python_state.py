@@ -47,3 +47,17 @@ def test_a_change_is_found_after_many_calls_without_one(change, names):
         assert state.changes() == {}
     change(holders)
     assert state.changes().keys() == names
+
+
+def test_a_functions_own_attributes_are_state_and_an_attributes_name_is_no_global():
+    def loss(output):
+        loss.calls += 1
+        return output.Reachable
+
+    loss.calls = 0
+    holders = Reachable(None, {"loss": loss}).holders
+    state = PythonState(holders)
+    loss.calls += 1
+    assert list(state.changes()) == ["loss.calls"] and "Reachable" not in holders
+    state.restore()
+    assert loss.calls == 0
