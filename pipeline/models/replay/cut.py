@@ -16,8 +16,8 @@ from pipeline.core.log import get_logger, muted
 from pipeline.core.startup import startup_phase
 from pipeline.errors import UserError, attempt
 from pipeline.models.boundary import Tensors
-from pipeline.models.forward_code import may_draw_on_host
 from pipeline.models.global_rng import kept_generators, python_and_numpy_states, seeded
+from pipeline.models.host_draws import may_draw_on_host
 from pipeline.models.layered import Block, LayeredModel
 from pipeline.models.modes import enter_training_mode, saved_modes
 from pipeline.models.probe import code_of
