@@ -380,7 +380,8 @@ class _MicrobatchReader:
     def half(self, keys: Keys, which: int) -> Batch:
         if which == 1 and not self.has_count:
             return (torch.ones(len(keys)),)
-        return read_once(self, tuple(keys), lambda: self._read(keys))[which]
+        first_row = keys.rows.start if isinstance(keys, PartKeys) else 0  # a sampler may repeat samples in a batch
+        return read_once(self, (first_row, *keys), lambda: self._read(keys))[which]
 
     def check_counts_repeat(self) -> None:
         """Refuse counts that depend on a generator which cannot be seeded from here."""

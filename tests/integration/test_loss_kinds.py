@@ -212,6 +212,16 @@ def test_fit_splits_a_sum_of_means_unless_a_batch_has_an_ignored_label(options):
 
 
 @scenario("2x1")
+def test_a_batch_that_runs_whole_counts_once_although_it_repeats_a_sample():
+    order = [0, 5, 0, 1, 2, 3, 4, 6]
+    loss = loss_of("distillation")
+    result, _ = fit(loss, batch_size=4, accumulate=2, sampler=order)
+    update = [{key: column[rows] for key, column in DATA.items()} for rows in (order[:4], order[4:])]
+    assert_trained(result, plain_loop(loss, [update]))
+    assert result.settings.microbatches == 4
+
+
+@scenario("2x1")
 def test_a_sum_of_means_is_validated_on_whole_batches():
     result, _ = fit(loss_of("distillation"), batch_size=14, val=DATA)
     model = network()
