@@ -89,7 +89,8 @@ class Counts:
     def shares(self, part: Any, samples: int) -> tuple[float, ...] | None:
         """Return each count's share of their sum in a part of a batch; None if there is nothing to count."""
         counts = [samples if count is None else count(part) for count in self.each]
-        return tuple(round(count / sum(counts), 6) for count in counts) if any(counts) else None
+        # These are significant digits, since the samples are a tiny share beside an image's pixels.
+        return tuple(float(f"{count / sum(counts):.6g}") for count in counts) if any(counts) else None
 
     def are_proportional(self, parts: Sequence[tuple[Any, int]]) -> bool:
         """Whether one weight for each of these parts, which come with their numbers of samples, suits all the means."""

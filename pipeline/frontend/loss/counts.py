@@ -20,6 +20,7 @@ DRAWS = 24
 TOLERANCE = 2e-5  # allows for the epsilon in a denominator
 REPEATS = 1 << 16  # a batch is also taken to be repeated this often, so that an upper limit on its count shows
 MAX_REPLAYED = 64  # operators
+MAX_COMPARED = 8  # elements of a constant that are tried as labels
 MAX_LABEL = 1 << 30  # a comparison with a larger number singles out no label
 _CLASSES = (0, 1, 2, 3)
 _WEIGHTS = (0.0, 0.25, 1.0, 2.5)
@@ -47,7 +48,9 @@ def count_of(divisors: Sequence[Node], sizes: Sequence[int], *, power: int = 0) 
     """
     nodes = _ancestors(divisors[0])
     entries = [node for node in nodes if node.name == ENTRY]
-    compared = (node.arguments.get(name) for node in nodes for name in ("other", "ignore_index"))
+    compared = [node.arguments.get(name) for node in nodes for name in ("other", "ignore_index", "test_element")]
+    for constant in (parent for node in nodes if node.is_mask for parent in node.parents if not parent.is_of_batch):
+        compared += _replay(constant, {}).flatten()[:MAX_COMPARED].tolist()
     numbers = {value for value in compared if isinstance(value, int | float) and abs(value) < MAX_LABEL}
     counts = [count for entry in entries for count in _candidates(entry, nodes, numbers)]
     masks = [entry.key for entry in entries if entry.key is not None]
@@ -115,7 +118,10 @@ def _ratios(
     power: int,
     is_mask: bool,
 ) -> Iterator[float]:
-    """Yield the divisor over the count for made-up entries, of which some have only one element to count."""
+    """Yield the divisor over the count for made-up entries.
+
+    Some have only one element to count. In others, each further entry has a single value, as `any` may look for.
+    """
     generator = torch.Generator().manual_seed(0)
     for divisor, size in zip(divisors, sizes, strict=True):
         nodes = _ancestors(divisor)
@@ -124,12 +130,16 @@ def _ratios(
         domains = {}
         for entry in entries:
             may_be_labels = _counts_labels(divisor) and count is not None and entry.key not in (count.key, count.mask)
+            may_be_labels |= divisor.is_mask and "mask" not in str(entry.key)  # as in `output[classes == 1]`
             domains[entry] = _domain(entry, count, numbers, is_mask=is_mask and not may_be_labels, compares=compares)
-        for draw in range(DRAWS):
+        further = [entry for entry in entries if count is None or entry.key != count.key]
+        for draw in range(DRAWS + max((len(domains[entry]) for entry in further), default=0)):
             values = {}
             for entry, domain in domains.items():
                 values[entry] = domain[torch.randint(len(domain), entry.shape, generator=generator, device="cpu")]
-                if count is not None and entry.key == count.key and draw < len(domain):
+                if entry in further and draw >= DRAWS:
+                    values[entry].fill_(domain[draw % len(domain)])
+                elif count is not None and entry.key == count.key and draw < len(domain):
                     values[entry].fill_(count.ignored).view(-1)[-1] = domain[draw]
             counted = size if count is None else count({entry.key: value for entry, value in values.items()})
             if counted:

@@ -505,7 +505,10 @@ class MeanTest:
             logger.debug("the operators of the loss cannot be examined: %r", error)
             return Structure(doubt=_CANNOT_EXAMINE)
         worst = max(structures, key=lambda structure: (structure.is_coupled, bool(structure.doubt)))
-        if not worst.doubt and len({structure.term for structure in structures} - {None}) > 1:
+        terms = {structure.term for structure in structures}
+        if not any(isinstance(term, Counts) for term in terms):  # the values can confirm one count, but not several
+            terms.discard(None)
+        if not worst.doubt and len(terms) > 1:
             return Structure(doubt="changes its count during training")
         return worst
 

@@ -17,6 +17,7 @@ from pipeline.models.tensor_access import tensors_in
 from pipeline.torch_internals import TorchDispatchMode
 
 MAX_REAL_ELEMENTS = 1 << 18  # masks and labels up to this size keep their values, since a forward may read them
+_META = torch.device("meta")
 _READING = {torch.Tag.dynamic_output_shape, torch.Tag.data_dependent_output}
 
 
@@ -31,6 +32,11 @@ class OnMeta(TorchDispatchMode):  # type: ignore[no-untyped-call]
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         name = func.overloadpacket.__name__
+        if name == "_to_copy" and kwargs.get("device") == _META and not args[0].is_meta:
+            # The caller may keep what it moves to its input's device, in an object that no trial restores.
+            if kwargs.get("dtype", args[0].dtype) == args[0].dtype:
+                return args[0]
+            kwargs = kwargs | {"device": args[0].device}
         is_real = not any(each.is_meta or isinstance(each, nn.Parameter) for each in tensors_in((args, kwargs)))
         reads = not _READING.isdisjoint(func.tags) and name != "index"
         if is_real and (func.is_view or reads):
@@ -42,7 +48,7 @@ class OnMeta(TorchDispatchMode):  # type: ignore[no-untyped-call]
         given = _mapped(_to_meta, args)
         options = {key: _mapped(_to_meta, value) for key, value in kwargs.items()}
         if "device" in options or name == "_to_copy":
-            options |= {"device": torch.device("meta"), "pin_memory": False}
+            options |= {"device": _META, "pin_memory": False}
         if name == "index":  # the result's shape depends on a mask's values
             result = func(given[0], args[1])
         elif func.is_view or func._schema.is_mutable or name == "_unsafe_view":

@@ -128,7 +128,7 @@ class _Selected(NamedTuple):
         rows: how many entries of the first axis belong to each counted item.
     """
 
-    items: Term | LabelCount | None = None
+    items: LabelCount | None = None
     rows: int = 1
 
 
@@ -234,6 +234,7 @@ class _Analysis:
     def __init__(self) -> None:
         self.doubt = ""
         self._values: dict[_Pair, _Value] = {}
+        self._sums_selected = False
 
     def run(self, losses: _Pair) -> _Value:
         stack = [losses]
@@ -446,6 +447,7 @@ class _Analysis:
             return None
         if not few.shape and not few.output:
             total = self._total_of_rows(pair, selected.items)
+            self._sums_selected |= Term.SUM in total.terms
             return total if total != _OTHER else None
         dims = few.arguments.get("dim")
         if name in _ALONG_AXES or name in ("squeeze", "unsqueeze"):
@@ -472,9 +474,10 @@ class _Analysis:
             (unexpanded,) = unexpanded.parents
         full = mask[0] if few.name == "index" else source[0]
         try:
-            return _Selected(count_of(mask, SIZES) or Term.SAMPLES, full.shape[-1] if unexpanded.shape[-1] == 1 else 1)
+            count = count_of(mask, SIZES)
         except CannotReplay:
             return None
+        return None if count is None else _Selected(count, full.shape[-1] if unexpanded.shape[-1] == 1 else 1)
 
     # --- operators that make totals
 
@@ -554,7 +557,8 @@ class _Analysis:
             return _Total(terms)
         if factor.is_given and divides and terms == {Term.SUM}:
             return _Total(frozenset([Term.GIVEN]))
-        if factor.power is not None and not factor.is_given:
+        # Some of torch's losses divide by the number of selected rows, which may happen to grow like the samples.
+        if factor.power is not None and not factor.is_given and not self._sums_selected:
             power = -factor.power if divides else factor.power
             if (terms == {Term.SUM} and power == -1) or (terms == {Term.SAMPLES} and power == 1):
                 return _Total(frozenset([Term.SAMPLES if power < 0 else Term.SUM]))

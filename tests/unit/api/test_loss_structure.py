@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from pipeline.frontend.loss.mean import Finding, Mean, MeanTest, Sampled
-from pipeline.loading.counting import LabelCount
+from pipeline.loading.counting import Counts, LabelCount
 from pipeline.models.min_batch_size import INDEPENDENT
 from pipeline.models.replay.batch import default_loss
 from pipeline.models.replay.trial import ON_CPU
@@ -31,6 +31,7 @@ BATCH = {  # no sample has a positive, an ignored label, a heavy weight or paddi
     "w": torch.ones(SAMPLES),
     "int32": torch.ones(SAMPLES, dtype=torch.int32),
     "float mask": torch.ones(SAMPLES, 4),
+    "text": torch.ones(SAMPLES, 64, dtype=torch.int64),
 }
 CLASS_WEIGHTS = torch.tensor([1.0, 10.0, 3.0, 2.0])
 bce = F.binary_cross_entropy_with_logits
@@ -170,6 +171,10 @@ PROVEN = {
     ),
     "selected": (LabelCount("rare", ignored=1), lambda z, b: F.mse_loss(z[~b["rare"]], b["y"][~b["rare"]])),
     "selected tokens": (LabelCount("tags"), lambda z, b: tokens(z)[b["tags"] != -100].logsumexp(-1).square().mean()),
+    "selected by a tensor": (
+        LabelCount("tags", ignored=255),
+        lambda z, b: z[b["tags"] != torch.tensor(255)].square().mean(),
+    ),
     "active tokens": (LabelCount("tags", mask="mask"), active_tokens),
     "distillation of selected tokens": (LabelCount("mask", ignored=0), distils_selected),
     "sum": (Mean.SUM, lambda z, b: F.cross_entropy(z, b["c"], reduction="sum") / 10),
@@ -183,6 +188,12 @@ COUPLED = {
     "targets that are no NaN": lambda z, b: masked_mean((z - b["y"].nan_to_num()).square(), ~b["y"].isnan()),
     "targets of 1": lambda z, b: masked_mean(z.square(), b["float mask"] == 1),
     "targets below a tensor": lambda z, b: masked_mean((z - b["y"]).square(), b["y"] < torch.tensor(80.0)),
+    "samples with a label": lambda z, b: z[(b["text"] != -100).any(1)].square().mean(),
+    "per sample with a label": lambda z, b: masked_mean(z.square().sum(1), (b["text"] != -100).any(1)),
+    "labelled samples with a text": lambda z, b: z[(b["c"] != -100) & b["text"].any(1)].square().mean(),
+    "labels outside a set": lambda z, b: z[~torch.isin(b["tags"], torch.tensor([254, 255]))].square().mean(),
+    "two ignored labels": lambda z, b: z[(b["tags"] != -100) & (b["tags"] != torch.tensor(255))].square().mean(),
+    "one class": lambda z, b: z[b["tags"] == 1].square().mean(),
     "pos_weight": lambda z, b: bce(z, b["p"], pos_weight=1 + b["p"].sum()),
     "complete targets": lambda z, b: F.mse_loss(z[b["p"] == 0], b["y"][b["p"] == 0]),
     "Dice": lambda z, b: 1 - 2 * (z * b["p"]).sum() / (z.sum() + b["p"].sum()),
@@ -229,6 +240,7 @@ UNPROVEN = {
     "rows as a table": lambda z, b: (z + F.embedding(b["c"], z) * b["p"]).mean(),
     "a shift by padding": lambda z, b: (z + F.pad(z, (0, 0, 1, -1)) * b["p"]).mean(),
     "a table's first rows": lambda z, b: (z * torch.ones(40, 4).gather(1, b["tags"])).mean(),
+    "selected soft labels": lambda z, b: F.cross_entropy(z[b["c"] != -100], b["y"][b["c"] != -100]),
     "labels masked by another entry": ignoring_zeros,
     "a loop over the samples": lambda z, b: sum(row.square().sum() for row in z) / len(z),
 }
@@ -293,6 +305,34 @@ def test_a_sum_of_means_is_split_for_the_batches_whose_counts_are_proportional(n
     odd = {"c": torch.tensor([0, 0, -100, 1, 1, 1]), "tags": BATCH["tags"].index_fill(1, torch.tensor(0), -100)}
     assert found.counts.are_proportional([(BATCH, 6), (BATCH, 6)])
     assert not found.counts.are_proportional([(BATCH, 6), (BATCH | odd, 6)])
+
+
+def test_a_few_ignored_pixels_of_a_large_image_show_beside_a_mean_over_samples():
+    counts = Counts((LabelCount(0, ignored=255), None))
+    full = torch.zeros(1, 512, 512, dtype=torch.int64)
+    bordered = full.index_fill(1, torch.tensor(0), 255)
+    assert not counts.are_proportional([((full,), 1), ((bordered,), 1)])
+    assert counts.are_proportional([((bordered,), 1), ((bordered.expand(3, -1, -1),), 3)])
+
+
+def test_a_mean_that_joins_a_librarys_loss_late_in_the_run_keeps_the_batch_whole():
+    modelling = pytest.importorskip("transformers.loss.loss_utils")
+    state = {}
+
+    class Scheduled(MeanTest):
+        has_schedule = True
+
+        def context(self, setting):
+            state["is_late"] = setting.is_late
+            return super().context(setting)
+
+    def loss(model, batch):
+        z = model(batch)
+        mean = modelling.fixed_cross_entropy(z, batch["c"])
+        return mean + z.square().mean() if state["is_late"] else mean
+
+    test = Scheduled(Model(), loss, ON_CPU, labels=LabelCount("c"))
+    assert test.find(lambda: Sampled.of_rows(BATCH)).coupling.reason == "the loss changes its count during training"
 
 
 def test_a_count_from_zero_leaves_out_every_negative_label():
@@ -412,6 +452,21 @@ def test_a_real_batch_is_traced_without_memory():
     assert examined(Model(), loss).coupling == INDEPENDENT
     sizes = [seen.get() for _ in range(seen.qsize())]
     assert (32, True) in sizes and all(is_meta for size, is_meta in sizes if size > SAMPLES)
+
+
+def test_what_a_loss_moves_to_its_outputs_device_keeps_its_values():
+    kept = queue.SimpleQueue()  # like a scheduler of diffusers, it is not restored after a trial
+    kept.put((torch.ones(4), torch.ones(4, dtype=torch.int64), nn.Linear(4, 4)))
+
+    def loss(z, batch):
+        table, integers, layer = kept.get()
+        table, floats, layer = table.to(z.device), integers.to(z), layer.to(z.device)
+        kept.put((table, floats.long(), layer))
+        return (layer(z) * table * floats).square().mean() * (2 if len(z) > 8 else 1)
+
+    assert "for 32 samples" in finding(loss).coupling.reason
+    table, integers, layer = kept.get()
+    assert table.tolist() == integers.tolist() == [1] * 4 and not layer.weight.is_meta
 
 
 def test_the_small_traces_decide_if_the_meta_device_fails_or_takes_another_path():
