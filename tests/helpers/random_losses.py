@@ -39,7 +39,7 @@ class Choices:
     """The arguments of one call of a loss; each call makes the same choices."""
 
     def __init__(self, seed, batch):
-        self.pick = random.Random(seed).choice
+        self.pick = random.Random(f"arguments {seed}").choice
         self.batch = batch
 
     def __getitem__(self, key):

@@ -527,7 +527,7 @@ class MeanTest:
             if trial.has_drawn() or trial.has_drawn_outside:
                 self._note(Structure(doubt="draws from NumPy or random outside the model's layers"))
             changes = before.changes()
-            is_random = trial.has_drawn_in_layer or (self._watch.has_drawn and trace.follows_values)
+            is_random = trial.has_drawn_in_layer or (self._watch.has_drawn and trace.follows_draws)
             calls = trace.calls_behind(node)
             results.append(_Traced(node, calls, [], trace.operators, trace.reads_sizes, trace.has_read, not is_random))
             results[-1].gradients.extend(trace.own_gradients(loss))

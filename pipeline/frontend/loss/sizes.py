@@ -45,6 +45,9 @@ class OnMeta(TorchDispatchMode):  # type: ignore[no-untyped-call]
             return {torch.bool: True}.get(args[0].dtype, 1.0 if args[0].is_floating_point() else 1)
         if name == "_ctc_loss":  # it has no meta kernel; its second result serves only the backward
             return torch.empty(args[0].shape[1], dtype=args[0].dtype, device="meta"), torch.empty(0, device="meta")
+        if name == "masked_select" and not args[1].is_meta:
+            copies = max(1, args[0].numel() // args[1].numel())
+            return torch.empty(copies * int(args[1].sum()), dtype=args[0].dtype, device="meta")
         given = _mapped(_to_meta, args)
         options = {key: _mapped(_to_meta, value) for key, value in kwargs.items()}
         if "device" in options or name == "_to_copy":

@@ -91,6 +91,7 @@ class Node:
     is_subset: bool = False
     follows_layer: bool = False
     is_mask: bool = False
+    is_drawn: bool = False
 
     @cached_property
     def parents(self) -> list[Node]:
@@ -121,7 +122,7 @@ class LossTrace:
     Attributes:
         has_read: whether Python may have chosen the loss's operators or their arguments by a value of the batch.
         has_branched: whether it may have chosen any operator so, also before a layer.
-        follows_values: whether any value, such as a random one, may have decided on an operator or a shape.
+        follows_draws: whether a random value may have decided on an operator or a shape.
         has_squeezed: whether `squeeze()` would have removed the axis of a single sample.
         backwards: calls of the user's gradient hooks and backwards on made-up gradients.
         doubt: what else prevents a proof, as a predicate of "the loss".
@@ -132,7 +133,7 @@ class LossTrace:
     def __init__(self, libraries: Collection[str], *, falsifies: bool) -> None:
         self.has_read = False
         self.has_branched = False
-        self.follows_values = False
+        self.follows_draws = False
         self.has_squeezed = False
         self.backwards: list[Callable[[], Any]] = []
         self.doubt = ""
@@ -255,13 +256,18 @@ class LossTrace:
             self._note_read(args[0])
         if name == "index":
             selects = any(index is not None and index.dtype in (torch.bool, torch.uint8) for index in args[1])
-        self.follows_values |= selects and not self._is_in_library
+        if selects and not self._is_in_library:
+            deciding = nodes_in(arguments.values())[name in ("index", "masked_select") :]
+            self.follows_draws |= any(node.is_drawn for node in deciding)
         if arguments.get("scale_grad_by_freq"):
             self.doubt = "scales an embedding's gradient by frequencies in the batch"
         for output, tensor in enumerate(tensors_in(result)):
             node = _derived(name.removesuffix("_"), tensor.shape, arguments, is_of_library=self._is_in_library)
             node.op = op
+            node.is_drawn |= torch.Tag.nondeterministic_seeded in op.tags
             node.call = self._call
+            if is_write and self._call is not None:  # an assignment has no result that would show what it covers
+                self._call.shapes = [tensor.shape]
             node.output = output
             node.is_selected |= selects and node.is_of_batch and not name.endswith(("one_hot", "ctc_loss"))
             if selects and name in ("index", "masked_select") and tensor.numel() == args[0].numel():
@@ -298,7 +304,7 @@ class LossTrace:
         finally:
             self._call = None
         if call is not None:
-            call.shapes = [tensor.shape for tensor in tensors_in(result)]
+            call.shapes = [tensor.shape for tensor in tensors_in(result)] or call.shapes
             self._calls.append(call)
         if function is F.kl_div and kwargs["reduction"] == "batchmean" and self.node_of(args[0]).is_selected:
             total = self.node_of(result).arguments["self"]  # torch has divided it by the number of selected rows
@@ -338,7 +344,7 @@ class LossTrace:
 
     def _note_read(self, tensor: Tensor, *, is_total: bool = False) -> None:
         """Note a read. The next layer clears one in a forward, unless Python may keep it as a total of the batch."""
-        self.follows_values = True
+        self.follows_draws |= self.node_of(tensor).is_drawn
         if not self.node_of(tensor).is_of_batch:
             return
         self.has_branched |= not _only_reports(sys._getframe())
@@ -365,6 +371,7 @@ class LossTrace:
             if node.is_of_batch and node.shape and not isinstance(tensor, DeferredLogits):
                 layer = Node(LAYER, node.shape, {"self": node}, is_of_batch=True, follows_layer=True)
                 layer.is_subset = node.is_subset
+                layer.is_drawn = node.is_drawn
                 self._set(tensor, layer)
                 self._has_read_in_model = False
                 with DisableTorchFunction():
@@ -442,6 +449,7 @@ def _derived(name: str, shape: torch.Size, arguments: dict[str, Any], *, is_of_l
         node.is_of_batch |= parent.is_of_batch
         node.is_of_library &= parent.is_of_library or not parent.is_of_batch
         node.follows_layer |= parent.follows_layer
+        node.is_drawn |= parent.is_drawn
         if shape:
             node.is_selected |= parent.is_selected
             node.is_subset |= parent.is_subset and not name.startswith("new_") and not (number and name in _PUT_BACK)
@@ -508,7 +516,7 @@ def _following(operation: Callable[..., Any], *, is_reflected: bool = False) -> 
         operands = list(map(plain, (self, *others)))
         result = operation(*(operands[::-1] if is_reflected else operands))
         if type(result) not in (int, float):
-            self.trace.has_read = self.trace.follows_values = True
+            self.trace.has_read = True
             self.trace.has_branched |= not (isinstance(result, Tensor) or _only_reports(sys._getframe()))
         return Read.of(result, self.trace)
 

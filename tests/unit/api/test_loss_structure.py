@@ -58,6 +58,12 @@ def with_centred_column(z, b):
     return copy.square().mean()
 
 
+def weights_the_first(z, b):
+    weights = torch.ones(len(z))
+    weights[:8] = 1 + 1e-9
+    return (z[:, 0] * weights).mean()
+
+
 def logs_first(z, b):
     accuracy = (z.argmax(1) == b["c"]).sum().item() / len(z)
     loss = F.cross_entropy(z, b["c"])
@@ -211,6 +217,7 @@ COUPLED = {
     "mixup": lambda z, b: F.cross_entropy(z, b["c"][torch.randperm(len(z))]),
     "root": lambda z, b: F.mse_loss(z, b["y"]).sqrt(),
     "the first samples": lambda z, b: z.square().mean() + z[:8].abs().mean(),
+    "weights of the first samples": weights_the_first,
     "the first elements": lambda z, b: z.square().mean() + z.flatten()[:40].abs().mean(),
     "narrowed": lambda z, b: z.narrow(0, 0, min(8, len(z))).square().mean(),
     "groups": lambda z, b: sum(group.square().mean() for group in z.split(8)),
