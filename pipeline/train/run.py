@@ -115,6 +115,9 @@ def train(settings: Settings | Decisions, task: Task, world: World, *, hooks: Ru
             task = with_tested_loss(task, decisions.settings, world, measuring_ranks)
             if settings.chooses_microbatches and coupling_of(task):
                 decisions = decisions.add(microbatches=1)
+            elif settings.chooses_microbatches and task.loss_samples > 1:
+                most = max(1, settings.batch_size // task.loss_samples)
+                decisions = decisions.add(microbatches=min(settings.num_microbatches, most))
             elif settings.has_script_batch_to_cut:
                 count = choose_script_microbatches(decisions.settings, MemoryModel(task, world), measuring_ranks, {})
                 decisions = decisions.add(microbatches=count)

@@ -2,6 +2,7 @@
 
 import copy
 import gc
+import json
 import os
 import threading
 import weakref
@@ -426,3 +427,13 @@ def test_a_profile_of_whole_levels_still_balances_the_stages(monkeypatch):
 def test_a_loss_that_does_not_take_the_model_and_the_batch_is_refused(start, loss, expected):
     with pytest.raises(UserError, match=expected + r".*expected a function \(model, batch\)"):
         start(Net(), loss)
+
+
+def test_a_profile_leaves_two_samples_to_a_loss_that_squeezes():
+    def loss(model, batch):
+        return F.binary_cross_entropy_with_logits(model(batch[0]).squeeze(), batch[1])
+
+    model = nn.Sequential(nn.Linear(3, 4), nn.Tanh(), nn.Linear(4, 1))
+    data = torch.randn(8, 3), torch.rand(8)
+    heturun.fit(model, data, loss=loss, learning_rate=0.1, batch_size=4, measure="p.json")
+    assert json.loads(Path("p.json").read_text())["conditions"]["batch"] == 2
