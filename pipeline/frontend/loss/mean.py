@@ -31,7 +31,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 
 from pipeline.core.log import get_logger
-from pipeline.frontend.loss.sizes import OnMeta, are_alike, are_continued
+from pipeline.frontend.loss.sizes import OnMeta, are_alike, are_continued, clearing_caches
 from pipeline.frontend.loss.state import stored_state
 from pipeline.frontend.loss.structure import (
     SELECTS,
@@ -623,7 +623,7 @@ class MeanTest:
             return None if calls is None else are_continued(few.calls, many.calls, calls, size)
 
         # A difference counts only if a small trace on the meta device shows that the device is not its cause.
-        with self._opened(setting, self._conditions, self.code()) as trial:
+        with clearing_caches(), self._opened(setting, self._conditions, self.code()) as trial:
             may_differ = few.reads_sizes or any(call.name.startswith("squeeze") for call in few.calls)
             single = calls_on([0]) or [] if may_differ and self._fewest_samples == 1 else few.calls
             if not are_alike(few.calls, single) and not are_alike(calls_on([0, 0]) or single, single):

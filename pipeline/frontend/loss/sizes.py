@@ -4,15 +4,20 @@ These traces run on meta tensors, and so take no memory. They are compared by th
 unlike the operators behind them do not depend on the device or on strides.
 """
 
+import gc
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache
 from typing import Any, override
 
 import torch
 from torch import Tensor, nn
 
+from pipeline.core.program_code import is_users_file
 from pipeline.frontend.loss.structure import SIZES
 from pipeline.frontend.loss.trace import Call
+from pipeline.models.python_state import is_ours
 from pipeline.models.tensor_access import tensors_in
 from pipeline.torch_internals import TorchDispatchMode
 
@@ -65,6 +70,23 @@ class OnMeta(TorchDispatchMode):  # type: ignore[no-untyped-call]
         if is_real and all(tensor.numel() <= MAX_REAL_ELEMENTS for tensor in tensors_in(result)):
             return func(*args, **kwargs)
         return args[0] if given and result is given[0] else result
+
+
+@contextmanager
+def clearing_caches() -> Iterator[None]:
+    """Clear the user's `functools` caches that the body adds to, since their new entries may be meta tensors."""
+    kind = type(cache(len))
+    misses = {}
+    for wrapper in gc.get_referrers(kind):
+        code = getattr(wrapper.__wrapped__, "__code__", None) if type(wrapper) is kind else None
+        if code is not None and is_users_file(code.co_filename) and not is_ours(wrapper.__module__):
+            misses[wrapper] = wrapper.cache_info().misses
+    try:
+        yield
+    finally:
+        for wrapper, before in misses.items():
+            if wrapper.cache_info().misses > before:
+                wrapper.cache_clear()
 
 
 def _mapped(function: Callable[[Tensor], Any], value: Any) -> Any:

@@ -1,5 +1,6 @@
 """The test of the loss judges its operators, so samples that happen to be ordinary cannot mislead it."""
 
+import functools
 import json
 import math
 import queue
@@ -474,6 +475,15 @@ def test_what_a_loss_moves_to_its_outputs_device_keeps_its_values():
     assert "for 32 samples" in finding(loss).coupling.reason
     table, integers, layer = kept.get()
     assert table.tolist() == integers.tolist() == [1] * 4 and not layer.weight.is_meta
+
+
+def test_a_cache_by_the_batchs_size_keeps_no_meta_tensor():
+    @functools.cache
+    def mask(samples):
+        return torch.ones(samples, 128, 128).tril()
+
+    assert finding(lambda z, batch: (z * mask(len(z))[:, -1, :1]).square().mean()).coupling == INDEPENDENT
+    assert mask(32).sum() == 32 * 128 * 129 / 2
 
 
 def test_the_small_traces_decide_if_the_meta_device_fails_or_takes_another_path():
