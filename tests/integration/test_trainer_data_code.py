@@ -290,6 +290,8 @@ def test_a_pipeline_collates_only_its_rows_of_a_stream(layout, workers):
     own = [index for index in range(SAMPLES - 1) if first <= index % 8 < first + SHARES[layout][pipeline]]
     further = Counter(index for index, _ in noted("decoded"))
     further.subtract([*own, SAMPLES - 1, *range(8)])  # the first batch is also collated whole
+    probed = [index for index in own if index < 8] if SHARES[layout][pipeline] > 1 else range(8)
+    further.subtract([*probed, *probed[:2]])  # the collator's first samples are tried singly, and as one pair
     assert min(further.values()) == 0 and further.total() == COMPARED_SAMPLES
     assert {in_loader for _, in_loader in noted("decoded")} == {bool(workers)}
 
