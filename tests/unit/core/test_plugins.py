@@ -62,7 +62,7 @@ def test_plugin_syntax_error_ends_the_job_with_one_line_and_status_2(folder: Pat
     command = [sys.executable, str(ROOT / "train_resnet.py"), "--dataset", "digits", "--placement", "1x1"]
     done = heturun("-w", "1", "--launcher", "local", *command, "--model", "mine.py:net", cwd=folder)
     assert done.returncode == 2
-    assert re.fullmatch(r"mine.py, line 7: SyntaxError: .*", done.stderr.splitlines()[-1])
+    assert re.fullmatch(r"error: mine.py, line 7: SyntaxError: .*", done.stderr.splitlines()[-1])
 
 
 def test_num_classes_includes_classes_only_in_the_validation_set(folder: Path) -> None:
